@@ -6,6 +6,16 @@ Threaded programs use `BlockingNode` and `BlockingSessionHost`. A process that r
 same handles from a `WorkerHost`.
 """
 
+# Where to start reading. docs/internals/architecture.md has the layers.
+#
+#   the state machine     ownership/machine.py, with its rules in ownership/transitions.py
+#   the lease             core/lease.py
+#   a login, a reconnect  node/handles/login.py and reconnect.py, behind the public calls in host/methods.py
+#   the hand-over         node/moves/hand_over/
+#   the stop              node/shutdown.py
+#   the audit trail       audit/trail.py
+#   `raftstore status`    manage/status/, which cli/status.py prints. Each node answers from node/status.py.
+
 # uvloop needs this module, and Python refuses to import it once the main thread has returned. `Node` is imported later.
 import concurrent.futures.thread  # noqa: F401
 from importlib.machinery import PathFinder

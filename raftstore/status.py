@@ -2,6 +2,8 @@
 
 At run time all of them are plain dictionaries. A key is `NotRequired` if some nodes omit it, and its comment says which
 ones. Times that end in `_ms` are milliseconds.
+
+`node/status.py` fills in a node's status, and `manage/status/` has the logic of the command `raftstore status`.
 """
 
 # No `from __future__ import annotations` here, because it hides `NotRequired` from `__optional_keys__`.

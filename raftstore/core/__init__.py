@@ -10,9 +10,13 @@ passes through them in this order:
 4. `replica.py`: what an entry means for this process once the cluster has committed it.
 5. `lease.py`: which sessions this node may act for, and until when.
 
-`agreement.py` detects nodes whose state has diverged. `membership.py` changes the members and the shared settings.
-`levels.py` raises the protocol level, and `leadership.py` decides when a leader hands over. The tests and the simulator
-run the same code as a real node.
+`renewals.py` says how often a node renews its lease, and `short_lease.py` has the one that is granted in memory.
+`agreement.py` detects nodes whose state has diverged, and `forgotten.py` a leader that lacks committed entries.
+`membership.py` changes the members and the shared settings, and `answer_times.py` rejects timeouts that are too short.
+`levels.py` raises the protocol level, and `leadership.py` decides when a leader transfers leadership. `timers.py` wakes
+the core. `hand_over_messages.py` has only the messages of `node/moves/hand_over/`.
+
+The tests and the simulator run the same code as a real node.
 
 docs/internals/architecture.md follows a `reattach` through ten steps. This table gives the code of each.
 All paths are under raftstore/.

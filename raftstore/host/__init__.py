@@ -2,7 +2,7 @@
 
 | file | job |
 |---|---|
-| `methods.py`, `arguments.py` | `login`, `reconnect` and the other methods of all four host classes. |
+| `methods.py`, `arguments.py` | `login`, `reconnect` and the other methods that all four host classes inherit. |
 | `handle.py` | The handle. **Explains why a session has one live handle.** |
 | `references.py` | Finds out whether the program still references a handle. |
 | `slots.py` | Bounds the calls that run at once. |

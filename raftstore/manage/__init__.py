@@ -9,7 +9,14 @@ from pathlib import Path
 
 from raftstore.system.lazy_imports import import_name
 
-# Start with `cluster.py`, through which the procedures reach the nodes.
+# Start with `cluster.py`, through which the procedures reach the nodes. Each folder has the procedures of one subject,
+# such as `status/` for `raftstore status`. The other files are:
+#
+#   new_cluster.py, data_directory.py     write the files of a new cluster
+#   cluster_map.py                        reads and changes the members and the shared settings
+#   maintenance.py, majority.py           move work off a node, and tell whether it may stop
+#   explaining.py, ending.py              tell whether a session is served, and end it
+#   errors.py, progress.py, starting.py   the procedures' errors, their messages, and their advice on starting nodes
 #
 # `__init__.pyi` lists the public names and where each is defined. Every command imports this package but needs only a
 # few of its modules, so each name is imported on first use.

@@ -4,6 +4,7 @@ An application calls `Node` in `node.py`, or `BlockingNode` in `blocking.py` if 
 loop. `session_host.py` adds `SessionHost`. `runtime.py` assembles the parts below, `shutdown.py` stops them, and
 `environment.py` creates what the simulator replaces. Gateways use `gateway_api.py`, and `raftstore run` uses
 `service_api.py`. `status.py` and `settled_check.py` have the health checks, and `health_port.py` serves them.
+`cluster_changes.py` bootstraps a cluster and changes its map, and `event_log.py` remembers unusual events.
 
 Each part imports only those below it, even for its annotations:
 

@@ -1,4 +1,7 @@
-"""`SessionHost` and `BlockingSessionHost`, which give a server a handle for each of its clients."""
+"""`SessionHost` and `BlockingSessionHost`, which give a server a handle for each of its clients.
+
+They inherit `login`, `reconnect` and their other methods from `raftstore/host/methods.py`. `handles/` carries them out.
+"""
 
 from __future__ import annotations
 

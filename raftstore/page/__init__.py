@@ -1,7 +1,17 @@
 """The web page of `raftstore page`: one self-contained file with its styles and scripts.
 
 `server.py` serves it, and `watch.py` queries the nodes. `changes.py` carries out what `--manage` offers, and
-`file_names.py` names the files that it hands out. Each other module turns the nodes' answers into one part of the page.
+`file_names.py` names the files that it hands out. The other modules turn the nodes' answers into parts of the page:
+
+| part | on the server | in the browser |
+|---|---|---|
+| the verdict | `headline.py`, `confirmation.py` | `verdict.js`, `confirmation.js` |
+| the lanes | `lanes.py`, `trails.py`, `leases.py`, `lapses.py` | `chart.js`, `lanes.js`, `zoom.js` |
+| one session | `details.py`, `history.py` | `details.js` |
+| the clients and the search | `clients.py`, `origins.py`, `search.py`, `scans.py` | `clients.js` |
+| `--manage` | `changes.py` | `manage.js`, `editor.js`, `client_file.js`, `new_key.js` |
+
+`page.js` polls the server. `dialogs.js` and `words.js` have what the scripts share.
 """
 
 from __future__ import annotations

@@ -2,13 +2,15 @@
 
 From the public call to the state machine, it passes these places. All paths are under raftstore/.
 
-1. `Host.reconnect` in `host/methods.py` validates the arguments. A worker then sends them to `node/workers/link.py`.
-2. `HandleHolder.reconnect` in `node/handles/holder.py` starts a `Reconnect` on the node's event loop.
-3. Its base in `node/handles/retry.py` queues it, takes the session's lock, and repeats the next two steps.
+1. `SessionHost` inherits `Host.reconnect` from `host/methods.py`. A worker's call goes on to `node/workers/link.py`.
+2. `HandleHolder.reconnect` in `node/handles/holder.py` validates the arguments, and runs a `Reconnect` on the node's
+   event loop. That class derives from `Binder`, `PatientCall` and `Claim`, and `run` is in `node/moves/claim.py`.
+3. `PatientCall` in `node/handles/retry.py` queues it, takes the session's lock, and repeats the next two steps.
 4. `Reconnect._check` compares the session with what the caller has verified, and refuses a spent proof.
-5. `Binder._step` in `node/handles/binder.py` proposes `reconnect` if this node owns the session. Otherwise it asks the
-   owner for a release (`node/moves/hand_over/`), and proposes `take`.
-6. The log carries that operation to `ownership/transitions.py`, as `core/__init__.py` shows.
+5. `Binder._step` in `node/handles/binder.py` lets `_step_here` propose `reconnect` if this node owns the session.
+   Otherwise it asks the owner for a release (`node/moves/hand_over/`), and proposes the `take` from `_taking`.
+6. The log carries that operation to the machine, as `core/__init__.py` shows. `_reconnect` in
+   `ownership/transitions.py` applies both.
 7. `Binder._open` opens the handle, once `owns` is true.
 
 **A stale proof evicts no one.** It is checked here before each step, by the owner before it releases the session, and
