@@ -187,6 +187,13 @@ def test_only_the_proposals_of_its_own_node_tell_the_age_of_a_reconnect():
     assert errors_of(RELEASE, MOVED, LATE_BINDING, before=[early_rival]) == [VALUE_LOST]
 
 
+@pytest.mark.parametrize("own_proposals", [[], [PROPOSAL]], ids=["unrecorded", "recorded"])
+@pytest.mark.parametrize(("node", "wanted"), [("n1", []), ("n2", [VALUE_LOST])])
+def test_only_its_own_node_can_have_stopped_waiting_for_a_lost_worker(node, wanted, own_proposals):
+    early = event(33, "host_hands_on", state_version=1) | {"node": node}
+    assert errors_of(LAPSE, RELEASE, MOVED, early, answer(35), *own_proposals, freeze(50, 2)) == wanted
+
+
 def test_a_saved_last_value_is_not_due_again_after_an_older_reconnect():
     second_of_a_pair = event(0, "host_hands_on", state_version=2)
     reconnects = [transition(ms, version, "Reattached", "reconnect", value="new") for ms, version in ((40, 3), (50, 4))]
