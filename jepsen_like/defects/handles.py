@@ -94,7 +94,7 @@ def _declines_at_once(original: Any) -> Any:
         if release.offer.last_value is None or not expects_values:
             original(self, release)
             return
-        self._set_timer(release, self._node.machine.sessions[release.session_id].expires_at_ms)
+        self._set_timer(release, self._runtime.machine.sessions[release.session_id].expires_at_ms)
         for node_id in list(release.askers):
             release.askers.pop(node_id).respond(Declined(Reason.VERSION_MISMATCH, "", has_released=True))
 

@@ -142,12 +142,12 @@ class LastReleases:
     the stop has released counts as being given up from then on, so a failed hand-over does not bring it back.
     """
 
-    def __init__(self, node: ServingNode, timeout_ms: int) -> None:
-        self._node = node
+    def __init__(self, runtime: ServingNode, timeout_ms: int) -> None:
+        self._runtime = runtime
         self._timeout_s = timeout_ms / 1_000
-        self._begun_ns = node.clock.now_ns()
+        self._begun_ns = runtime.clock.now_ns()
         self.until_ns = self._begun_ns + timeout_ms * 1_000_000
-        self._losses_before = copy(node.dispatcher.losses)
+        self._losses_before = copy(runtime.dispatcher.losses)
         self._unfinished: set[str] = set()
         self._finished: set[str] = set()
         self.has_given_up = False  # whether the limit, or a callback that hangs, has left releases undone
@@ -158,11 +158,11 @@ class LastReleases:
 
         If not, the node does not announce that it has left, and `on_fenced` reports the remaining sessions.
         """
-        node = self._node
-        if not node.server.has_release_callback():
+        runtime = self._runtime
+        if not runtime.server.has_release_callback():
             return True
         # A stopping gateway relies on its closed gate instead of a release, and serves nobody.
-        node.core.is_still_serving = node.server.kind != "gateway"
+        runtime.core.is_still_serving = runtime.server.kind != "gateway"
         try:
             async with asyncio.timeout(self._timeout_s):
                 return await self._release_all()
@@ -171,18 +171,18 @@ class LastReleases:
             self._has_timed_out = True
             return False
         finally:
-            node.core.is_still_serving = False
+            runtime.core.is_still_serving = False
 
     async def _release_all(self) -> bool:
-        node = self._node
+        runtime = self._runtime
         # The node may have briefly lost its lease and not be acting for all of them, while the data path keeps running.
-        async for record in living_sessions(node, node.node_id):
-            if record.state == ATTACHED or node.server.must_release(record.session_id):
+        async for record in living_sessions(runtime, runtime.node_id):
+            if record.state == ATTACHED or runtime.server.must_release(record.session_id):
                 self._unfinished.add(record.session_id)
-        self._unfinished.update(node.releases.in_progress())
+        self._unfinished.update(runtime.releases.in_progress())
         # In-flight bindings may have been committed in the meantime, so repeat until none is left.
         while True:
-            self._unfinished.update(session_id for session_id, _ in node.owned.held())
+            self._unfinished.update(session_id for session_id, _ in runtime.owned.held())
             if not self._unfinished:
                 return True
             await self._release_unfinished()
@@ -193,7 +193,7 @@ class LastReleases:
         """Give each worker its own tasks, so that one that hangs holds up no other."""
         by_holder: defaultdict[object, list[str]] = defaultdict(list)
         for session_id in sorted(self._unfinished):
-            by_holder[self._node.server.holder_of(session_id)].append(session_id)
+            by_holder[self._runtime.server.holder_of(session_id)].append(session_id)
         at_once = scans.SESSIONS_AT_ONCE
         share = max(1, at_once // 4, at_once // len(by_holder))
         async with asyncio.TaskGroup() as group:
@@ -202,19 +202,21 @@ class LastReleases:
 
     async def _release(self, session_id: str) -> bool:
         """Release one session. Returns whether it is worth trying the next."""
-        node = self._node
+        runtime = self._runtime
         await asyncio.sleep(0)  # A session without a handle needs no waiting, and there may be very many.
-        async with node.server.room_to_release(session_id) as has_room:
+        async with runtime.server.room_to_release(session_id) as has_room:
             if not has_room:
                 self.has_given_up = True
                 return False
-            begun_ns = node.clock.now_ns()
+            begun_ns = runtime.clock.now_ns()
             try:
                 await self._release_and_save(session_id)
             except Unavailable:
-                took_s = (node.clock.now_ns() - begun_ns) / _NS_PER_S
+                took_s = (runtime.clock.now_ns() - begun_ns) / _NS_PER_S
                 has_hung = took_s >= HUNG_SHARE * dispatch.RELEASE_MAX_S
-                has_hung &= not node.server.has_unsaved_value(session_id)  # That was the cluster, and not the program.
+                has_hung &= not runtime.server.has_unsaved_value(
+                    session_id
+                )  # That was the cluster, and not the program.
                 self.has_given_up |= has_hung
                 return not has_hung
         self._unfinished.remove(session_id)
@@ -223,31 +225,31 @@ class LastReleases:
 
     async def _release_and_save(self, session_id: str) -> None:
         """Keep trying to save the last value while a majority lives, because an election may outlast one write."""
-        node = self._node
+        runtime = self._runtime
         while True:
             try:
-                return await node.releases.release_for_good(session_id)
+                return await runtime.releases.release_for_good(session_id)
             except Unavailable:
-                if not (node.server.has_unsaved_value(session_id) and node.saves_while_stopping()):
+                if not (runtime.server.has_unsaved_value(session_id) and runtime.saves_while_stopping()):
                     raise
             await asyncio.sleep(SAVE_AGAIN_S)
 
     def log_summary(self, unreleased_handles: Collection[str]) -> None:
         """Log what the stop has achieved. Handles are counted apart, because some are released only afterwards."""
-        node = self._node
+        runtime = self._runtime
         unreleased = set(unreleased_handles)
-        if node.dispatcher.on_release:
+        if runtime.dispatcher.on_release:
             unreleased |= self._unfinished
-        lost = node.dispatcher.losses - self._losses_before
+        lost = runtime.dispatcher.losses - self._losses_before
         unstarted = lost.unstarted
         skipped = len(unreleased) + unstarted
         released = max(0, len((self._finished | self._unfinished) - unreleased) - unstarted)
-        took_s = (node.clock.now_ns() - self._begun_ns) / _NS_PER_S
+        took_s = (runtime.clock.now_ns() - self._begun_ns) / _NS_PER_S
         losses = lost.as_sentence()
         if skipped:
             log.warning(
                 "%s is stopping, and skipped %s after it had released %s, because %s%s",
-                node.node_id,
+                runtime.node_id,
                 counted(skipped, "release"),
                 counted(released, "session"),
                 self._why_skipped(),
@@ -256,18 +258,18 @@ class LastReleases:
         elif self._has_timed_out:  # The rest was released after the limit, perhaps too late to save anything.
             log.warning(
                 "%s is stopping, and released %s, but may have lost last values, because %s%s",
-                node.node_id,
+                runtime.node_id,
                 counted(released, "session"),
                 self._why_skipped(),
                 losses,
             )
         elif losses:
-            log.warning("%s is stopping, and released %s%s", node.node_id, counted(released, "session"), losses)
+            log.warning("%s is stopping, and released %s%s", runtime.node_id, counted(released, "session"), losses)
         elif released:
-            log.info("%s is stopping, and released %s in %.1f s", node.node_id, counted(released, "session"), took_s)
+            log.info("%s is stopping, and released %s in %.1f s", runtime.node_id, counted(released, "session"), took_s)
 
     def _why_skipped(self) -> str:
-        if self._node.clock.now_ns() < self.until_ns - 1_000_000:
+        if self._runtime.clock.now_ns() < self.until_ns - 1_000_000:
             return "on_release has failed or has not answered"
         return (
             f"the releases may take only {self._timeout_s:g} s; raise release_timeout_ms of Node.stop, or "

@@ -154,38 +154,38 @@ async def test_without_a_listening_program_the_operator_is_warned():
         await until(lambda: verdict(views()).condition is Condition.OK)
 
 
-def node_with_a_session(incarnation=INCARNATION):
-    """Return a stand-in for a node, its `Comeback`, and the list of the sessions that are reported to its program."""
+def runtime_with_a_session(incarnation=INCARNATION):
+    """Return a stand-in for a runtime, its `Comeback`, and the list of the sessions that are reported to its program."""
     rig = ReplicaRig()
     rig.do(REQUESTS.create("s", HOME, None, None, None))
     named = []
     lease = SimpleNamespace(may_act=True)
     raft = SimpleNamespace(has_quorum=True, snapshots_installed=0)
     parts = {"owned": rig.owned, "replica": rig.replica, "cluster_clock": rig.cluster_clock}
-    node = SimpleNamespace(
+    runtime = SimpleNamespace(
         node_id=ME,
         incarnation=incarnation,
         owned=rig.owned,
         machine=rig.replica.machine,
         core=SimpleNamespace(lease=lease, raft=raft, is_stopping=False, **parts),
     )
-    server = CallbackServer(node, SimpleNamespace(clock=SystemClock(), on_assigned=True, assigned=named.extend))
-    return node, Comeback(node, server, named.append), named
+    server = CallbackServer(runtime, SimpleNamespace(clock=SystemClock(), on_assigned=True, assigned=named.extend))
+    return runtime, Comeback(runtime, server, named.append), named
 
 
 def comes_back(*, incarnation=INCARNATION, keeps_lease=True):
     """Restore a lease in virtual time, and return whether the node acts for its session again and reports that."""
-    node, comeback, named = node_with_a_session(incarnation)
+    runtime, comeback, named = runtime_with_a_session(incarnation)
 
     async def main():
         comeback.tick()
-        node.owned.fence()
+        runtime.owned.fence()
         comeback.tick()
-        node.core.lease.may_act = keeps_lease
+        runtime.core.lease.may_act = keeps_lease
         await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
 
     asyncio.run(main())
-    assert bool(named) == ("s" in node.owned)
+    assert bool(named) == ("s" in runtime.owned)
     return bool(named)
 
 
@@ -202,19 +202,19 @@ def test_nothing_comes_back_when_the_lease_is_lost_again_before_the_sessions_are
 
 @pytest.mark.parametrize("obstacle", ["release", "no quorum"])
 async def test_a_decision_that_is_not_possible_yet_is_made_later(obstacle):
-    node, comeback, named = node_with_a_session()
-    node.owned.fence()
-    node.core.raft.has_quorum = obstacle != "no quorum"
+    runtime, comeback, named = runtime_with_a_session()
+    runtime.owned.fence()
+    runtime.core.raft.has_quorum = obstacle != "no quorum"
     if obstacle == "release":
-        node.owned.begin_release("s")
-    comeback.reconsider(node.machine.sessions["s"])
-    assert not named and "s" not in node.owned
+        runtime.owned.begin_release("s")
+    comeback.reconsider(runtime.machine.sessions["s"])
+    assert not named and "s" not in runtime.owned
 
-    node.core.raft.has_quorum = True
+    runtime.core.raft.has_quorum = True
     if obstacle == "release":
-        node.core.replica.end_giving_up("s")
+        runtime.core.replica.end_giving_up("s")
     await until(lambda: named)
-    assert "s" in node.owned
+    assert "s" in runtime.owned
 
 
 async def test_only_unwanted_losses_count_as_fenced():

@@ -181,7 +181,7 @@ async def test_another_node_takes_what_the_chosen_node_does_not(monkeypatch: pyt
     take = Takeovers._take
 
     async def unless_it_hangs(self: Takeovers, *args: Any, **options: Any) -> None:
-        if self._node.node_id != "vpn-2":
+        if self._runtime.node_id != "vpn-2":
             await take(self, *args, **options)
 
     monkeypatch.setattr(Takeovers, "_take", unless_it_hangs)

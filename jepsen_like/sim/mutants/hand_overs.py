@@ -21,9 +21,9 @@ _RAISES_EPOCH = "op[NUMBER_AT] == ops.take.number or ops.has_flag(op, ops.NEW_EP
 
 def _responds_first(original: Any) -> Any:
     def release_in_turn(self: Any, release: Any) -> Any:
-        version = self._node.machine.sessions[release.session_id].state_version
+        version = self._runtime.machine.sessions[release.session_id].state_version
         for asker in release.askers.values():
-            asker.respond(Released(version, self._node.incarnation))
+            asker.respond(Released(version, self._runtime.incarnation))
         return original(self, release)
 
     return release_in_turn
@@ -68,7 +68,7 @@ HAND_OVER_MUTANTS: dict[str, Defect] = {
         "dual_owner",
         several(
             edit(transitions._taker, "owner is None or not is_from_owner", "owner is None"),
-            edit(Releases._give_up, "refusal := why_not_taken(node.core, request)", "refusal := None"),
+            edit(Releases._give_up, "refusal := why_not_taken(runtime.core, request)", "refusal := None"),
         ),
     ),
     "owner-voids-its-release": Defect(

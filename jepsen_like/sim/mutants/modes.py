@@ -229,7 +229,7 @@ _OF_FLOATING: dict[str, Defect] = {
     "takeover-spreads-clients": Defect(
         "Rule 3: A takeover spreads the clients over all gateways, and the holder has to fetch them.",
         "detour",
-        attribute(takeover, "successor_rule", lambda _: lambda node, placement: placement.preferred_node),
+        attribute(takeover, "successor_rule", lambda _: lambda runtime, placement: placement.preferred_node),
     ),
     "announced-only-once": Defect(
         "Rule 4: A virtual IP that a late request has moved away is never reclaimed.",

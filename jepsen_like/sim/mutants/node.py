@@ -125,12 +125,12 @@ def _remembers_the_lost(original: Any) -> Any:
 
 async def _all_come_back(self: Any) -> None:
     """A node resumes every session that it lost with its lease, without checking who owns it now."""
-    owned = self._node.owned
+    owned = self._runtime.owned
     for session_id, epoch in vars(owned).pop("lapsed", ()):
         owned.grant(session_id, epoch, 1 << 62)
 
 
-_RELEASE_LAST = """answer = await (propose or node.execute)(request)
+_RELEASE_LAST = """answer = await (propose or runtime.execute)(request)
 try: await self._server.release(session_id)
 except Exception: pass
 return answer"""
@@ -172,9 +172,9 @@ NODE_MUTANTS: dict[str, Defect] = {
             edit(
                 Releases._give_up,
                 "await self._release(session_id, is_patient, lends=is_hand_over)",
-                "node.core.owned.end_release(session_id)",
+                "runtime.core.owned.end_release(session_id)",
             ),
-            edit(Releases._give_up, "return await (propose or node.execute)(request)", _RELEASE_LAST),
+            edit(Releases._give_up, "return await (propose or runtime.execute)(request)", _RELEASE_LAST),
         ),
     ),
     "loss-told-only-to-releasers": Defect(

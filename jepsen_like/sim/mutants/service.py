@@ -57,7 +57,7 @@ def _skips_frozen(original: Any) -> Any:
     """A drain skips a session that is still arriving, and does not count it."""
 
     async def move_away(self: Any, session_id: str) -> Any:
-        return usable(self._node, session_id) is not None and await original(self, session_id)
+        return usable(self._runtime, session_id) is not None and await original(self, session_id)
 
     return move_away
 
@@ -155,7 +155,7 @@ SERVICE_MUTANTS: dict[str, Defect] = {
         "A drain moves sessions in bulk, although the gateway has not released them.",
         "fenced or two_gateways",
         several(
-            edit(Drain._move_all, "not node.server.needs_release()", "True"),
+            edit(Drain._move_all, "not runtime.server.needs_release()", "True"),
             edit(
                 unwrap(Releases.give_up_at_once), "() if self._server.needs_release() else session_ids", "session_ids"
             ),

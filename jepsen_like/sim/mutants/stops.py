@@ -42,12 +42,12 @@ STOP_MUTANTS: dict[str, Defect] = {
     "stop-skips-the-save": Defect(
         "A stopping node takes each last value for saved, and does not write it.",
         "stops",
-        _skips_the_save(lambda node: node.core.is_stopping),
+        _skips_the_save(lambda runtime: runtime.core.is_stopping),
     ),
     "drain-skips-the-save": Defect(
         "A drained node moves its sessions without their last values.",
         "stops",
-        _skips_the_save(lambda node: node.machine.nodes[node.node_id].draining),
+        _skips_the_save(lambda runtime: runtime.machine.nodes[runtime.node_id].draining),
     ),
     "stop-skips-the-releases": Defect(
         "A stopping node gives up before it has called `on_release`.",

@@ -84,7 +84,7 @@ STALLED_AFTER_S = 5  # without progress for this long, the disk counts as stalle
 HAND_OVER_EVERY_S = 2  # A leader accepts no operations during a leadership transfer, so it pauses between attempts.
 
 
-class StoringNode(Protocol):
+class StoringRuntime(Protocol):
     """What storage needs from its node. `core` and `audit` exist only after `Persistence.open` has returned."""
 
     config: ClusterConfig
@@ -117,10 +117,10 @@ class Persistence:
     watch: DiskWatch
     files: Disk  # for access to the data directory and the audit files
 
-    def __init__(self, node: StoringNode) -> None:
-        self._node = node
-        self._config = node.config
-        self._directory = str(node.config.node(node.node_id).data_dir)
+    def __init__(self, runtime: StoringRuntime) -> None:
+        self._runtime = runtime
+        self._config = runtime.config
+        self._directory = str(runtime.config.node(runtime.node_id).data_dir)
         self._loop = asyncio.get_running_loop()
         self._store: Store | None = None
         self.conversion: Conversion | None = None  # set if `raftstore upgrade` created this data directory
@@ -141,38 +141,40 @@ class Persistence:
         The entries after the snapshot are applied later, when the cluster confirms that they are committed. Raises
         StorageError or CorruptionError if the directory cannot be used, or is still in use at `until_ns`.
         """
-        node = self._node
+        runtime = self._runtime
         has_logged = False
         reopens_left = REOPENS_MAX
         while True:
             try:
                 return await self._open()
             except DirectoryInUseError as problem:
-                if node.clock.now_ns() >= until_ns:
+                if runtime.clock.now_ns() >= until_ns:
                     raise
                 if not has_logged:
-                    log.warning("%s is waiting for %s, which is %s", node.node_id, self._directory, problem.holder)
+                    log.warning("%s is waiting for %s, which is %s", runtime.node_id, self._directory, problem.holder)
                     has_logged = True
             except StorageError, OSError:
                 if not (reopens_left and isinstance(self.files, PinnedDisk) and self.files.has_changed):
                     raise
                 reopens_left -= 1  # A volume was just mounted. The node has not acted yet, so it can use it.
             await asyncio.sleep(LOCK_AGAIN_S)
-            if node.is_stop_wanted:
-                raise Unavailable(Reason.NODE_STOPPING, f"{node.node_id} was stopped while it waited for its directory")
+            if runtime.is_stop_wanted:
+                raise Unavailable(
+                    Reason.NODE_STOPPING, f"{runtime.node_id} was stopped while it waited for its directory"
+                )
 
     async def _open(self) -> StateMachine:
-        self.files = self._node.environment.disk()
+        self.files = self._runtime.environment.disk()
         if isinstance(self.files, OsDisk):  # A simulated disk has neither mounts nor links.
             is_plain = type(self.files) is OsDisk  # A program's own subclass stays in use.
             if is_plain and await self._in_thread(lambda: is_run_for_another(Path(self._directory))):
                 self.files = OwnedDisk()
-            self.files = PinnedDisk(self.files, self._directory, self._node.fail_soon)
+            self.files = PinnedDisk(self.files, self._directory, self._runtime.fail_soon)
         opening = self._in_thread(self._open_store)
         try:
             store, recovered = await shielded(opening)
             for event in recovered.events:
-                self._node.report(event.kind, f"{event.file}, at offset {event.offset}: {event.detail}")
+                self._runtime.report(event.kind, f"{event.file}, at offset {event.offset}: {event.detail}")
             machine = await self._in_thread(lambda: self._restore(recovered.snapshot))
         except BaseException:
             # If this start was cancelled, the other thread keeps running, and the next attempt needs its locks.
@@ -181,17 +183,19 @@ class Persistence:
                 await self._in_thread(self._store.close)
                 self._store = None
             raise
-        self._worker: BaseStorageWorker = self._node.environment.storage_worker(
+        self._worker: BaseStorageWorker = self._runtime.environment.storage_worker(
             store,
-            post=self._node.post,
+            post=self._runtime.post,
             on_durable=self._on_durable,
             on_failure=self._on_failure,
             on_space=lambda free_bytes: self.watch.on_space(free_bytes),
         )
         free_bytes_min = self._config.storage.disk_free_min_bytes
-        self.watch = DiskWatch(self._worker, self._directory, free_bytes_min, self._node.report)
+        self.watch = DiskWatch(self._worker, self._directory, free_bytes_min, self._runtime.report)
         self._worker.start()
-        self.keeper = SnapshotKeeper(store, self._worker, self._installed, self._node.report, self._node.fail_soon)
+        self.keeper = SnapshotKeeper(
+            store, self._worker, self._installed, self._runtime.report, self._runtime.fail_soon
+        )
         self.store_id = recovered.store_id
         self.has_start_mark = recovered.has_start_mark
         self.journal = HardenedJournal(
@@ -206,7 +210,7 @@ class Persistence:
         return machine
 
     def _in_thread[T](self, work: Callable[[], T]) -> asyncio.Future[T]:
-        return self._loop.run_in_executor(self._node.file_threads, work)
+        return self._loop.run_in_executor(self._runtime.file_threads, work)
 
     def _open_store(self) -> tuple[Store, StoredState]:
         try:
@@ -221,11 +225,11 @@ class Persistence:
             self.files,
             self._directory,
             cluster=self._config.cluster,
-            node_id=self._node.node_id,
+            node_id=self._runtime.node_id,
             strategy=self._config.strategy,
             limits=Limits(segment_bytes=self._config.storage.wal_segment_bytes),
-            entropy=self._node.environment.entropy,
-            wall_ms=self._node.clock.wall_ms(),
+            entropy=self._runtime.environment.entropy,
+            wall_ms=self._runtime.clock.wall_ms(),
         )
         self._store = store
         check_entry_formats(f"{self._directory}/wal", recovered.entries)
@@ -244,7 +248,7 @@ class Persistence:
         try:
             return read_last_values(self.files, self._directory)
         except (StorageError, OSError) as problem:
-            log.warning("%s starts without the last values from its last stop: %s", self._node.node_id, problem)
+            log.warning("%s starts without the last values from its last stop: %s", self._runtime.node_id, problem)
             if not isinstance(problem, (FormatError, OSError)):
                 store.forget_last_values()
             return []
@@ -273,13 +277,13 @@ class Persistence:
         self.keeper.stop_loading()
         if not await self._in_thread(self._worker.close):
             detail = f"{self._directory} stays locked until this process exits, because the disk is not responding"
-            self._node.report("STORAGE_FAILED", detail)
+            self._runtime.report("STORAGE_FAILED", detail)
             return
         try:
             await self._in_thread(self.keeper.close)
             await self._in_thread(store.close)
         except StorageError as problem:
-            self._node.report("STORAGE_FAILED", str(problem))
+            self._runtime.report("STORAGE_FAILED", str(problem))
 
     @property
     def failure(self) -> Exception | None:
@@ -332,7 +336,7 @@ class Persistence:
         """Queue entries for the log, and return the job number."""
         self.bytes_since_snapshot += sum(len(entry[0]) for entry in entries)
         job = self._worker.append(entries)
-        self._appended.append((job, self._node.clock.now_ns()))
+        self._appended.append((job, self._runtime.clock.now_ns()))
         return job
 
     def truncate_from(self, index: int) -> int:
@@ -345,21 +349,23 @@ class Persistence:
 
     # --- events from the worker --------------------------------------------------------------------------------
     def _on_durable(self, job: int) -> None:
-        now = self._node.clock.now_ns()
+        now = self._runtime.clock.now_ns()
         while self._appended and self._appended[0][0] <= job:
             self.sync_latency.observe_ns(now - self._appended.popleft()[1])
-        self._node.core.on_durable(job)
+        self._runtime.core.on_durable(job)
         if self.has_start_mark and self.journal.durable_index > 0:  # The node belongs to a cluster now.
             self.has_start_mark = False
             self._worker.submit(Store.remove_start_mark)
 
     def _on_failure(self, error: Exception) -> None:
-        self._node.fail_soon("STATE_DIVERGENCE" if isinstance(error, ReplicaDiverged) else "STORAGE_FAILED", str(error))
+        self._runtime.fail_soon(
+            "STATE_DIVERGENCE" if isinstance(error, ReplicaDiverged) else "STORAGE_FAILED", str(error)
+        )
 
     # --- housekeeping --------------------------------------------------------------------------------------------
     def tick(self) -> None:
         """Check the disk, and write a snapshot if one is due. The node calls this POLLS_PER_S times a second."""
-        core = self._node.core
+        core = self._runtime.core
         if core.stopped is not None:
             return
         self.watch.poll()
@@ -368,7 +374,7 @@ class Persistence:
         try:
             self._worker.check_space()
         except StorageError as problem:
-            self._node.fail_soon("STORAGE_FAILED", str(problem))
+            self._runtime.fail_soon("STORAGE_FAILED", str(problem))
             return
         if self._is_snapshot_due():
             self._write_snapshot()
@@ -387,13 +393,13 @@ class Persistence:
         if not self._can_write_snapshot():
             return False
         storage = self._config.storage
-        entries = self._node.core.raft.last_applied - self._last_snapshot_index
+        entries = self._runtime.core.raft.last_applied - self._last_snapshot_index
         share = max(entries / storage.snapshot_every_entries, self.bytes_since_snapshot / storage.snapshot_every_bytes)
         return share >= 1 or (share * EARLY_DIVISOR >= 1 and self._is_extra_worthwhile(EARLY_SIZE_FACTOR))
 
     def _can_write_snapshot(self) -> bool:
-        raft = self._node.core.raft
-        if self._writing_snapshot or raft.is_installing or self._node.clock.now_ns() < self._snapshot_again_ns:
+        raft = self._runtime.core.raft
+        if self._writing_snapshot or raft.is_installing or self._runtime.clock.now_ns() < self._snapshot_again_ns:
             return False
         return raft.last_applied > self._last_snapshot_index
 
@@ -402,8 +408,8 @@ class Persistence:
 
         A node that has not joined yet may still be replaying its log, and a snapshot would slow that down.
         """
-        node = self._node
-        if not node.core.replica.is_joined or self.disk is not DiskState.FINE:
+        runtime = self._runtime
+        if not runtime.core.replica.is_joined or self.disk is not DiskState.FINE:
             return False
         latest = self.keeper.latest()
         size_bytes = 0 if latest is None else latest.size_bytes
@@ -426,10 +432,10 @@ class Persistence:
 
     def freeze(self) -> tuple[int, int, FrozenState]:
         """Return the index and term of the last applied entry, and the state after it, for a snapshot."""
-        index = self._node.core.raft.last_applied
+        index = self._runtime.core.raft.last_applied
         term = self.journal.term_at(index)
         assert term is not None
-        return index, term, FrozenState(self._node.machine)
+        return index, term, FrozenState(self._runtime.machine)
 
     def _write_snapshot(self) -> None:
         self._writing_snapshot = True
@@ -461,7 +467,7 @@ class Persistence:
 
     def _wait_for_audit(self, number: int) -> bool:
         """Wait for as long as the audit files come closer to this event. Returns whether they hold it."""
-        audit = self._node.audit
+        audit = self._runtime.audit
         while True:
             before = audit.durable_number
             if audit.wait_durable(number, AUDIT_WAIT_S):
@@ -472,11 +478,11 @@ class Persistence:
     def _snapshot_written(self, info: SnapshotInfo | Exception) -> None:
         self._writing_snapshot = False
         self._snapshot_ended.set()
-        if self._store is None or self._node.failed is not None or self._worker.failure is not None:
+        if self._store is None or self._runtime.failed is not None or self._worker.failure is not None:
             return
         if isinstance(info, Exception):
-            self._node.report("SNAPSHOT_FAILED", str(info))
-            self._snapshot_again_ns = self._node.clock.now_ns() + SNAPSHOT_AGAIN_S * 1_000_000_000
+            self._runtime.report("SNAPSHOT_FAILED", str(info))
+            self._snapshot_again_ns = self._runtime.clock.now_ns() + SNAPSHOT_AGAIN_S * 1_000_000_000
             return
         self.snapshots_written += 1
         self._cut_log(info)
@@ -490,20 +496,20 @@ class Persistence:
         newer one.
         """
         previous, self._last_snapshot_index = self._last_snapshot_index, info.index
-        covered = min(info.index, self._node.core.raft.last_applied)
-        base = self.journal.base_that_keeps(covered, self._node.environment.keep_entries, KEEP_BYTES)
-        base = self._node.core.raft.base_for_transfers(base, max(KEEP_BYTES, info.size_bytes))
-        if base > self.journal.base_index and self._node.core.stopped is None:
-            self._node.core.raft.compact(base)
+        covered = min(info.index, self._runtime.core.raft.last_applied)
+        base = self.journal.base_that_keeps(covered, self._runtime.environment.keep_entries, KEEP_BYTES)
+        base = self._runtime.core.raft.base_for_transfers(base, max(KEEP_BYTES, info.size_bytes))
+        if base > self.journal.base_index and self._runtime.core.stopped is None:
+            self._runtime.core.raft.compact(base)
         self._worker.submit(lambda store: store.drop_through(previous))
 
     def _installed(self, info: SnapshotInfo, machine: StateMachine, due: DueIndex) -> None:
         self._last_snapshot_index = info.index
         self.bytes_since_snapshot = 0
-        self._node.core.replica.install(machine, due)
-        self._node.audit.skip_to(machine.event_seq, machine.index, machine.head)
-        self._node.report("SNAPSHOT_INSTALLED", f"entry {info.index} of term {info.term}, {info.size_bytes} bytes")
-        self._node.core.ask_step()
+        self._runtime.core.replica.install(machine, due)
+        self._runtime.audit.skip_to(machine.event_seq, machine.index, machine.head)
+        self._runtime.report("SNAPSHOT_INSTALLED", f"entry {info.index} of term {info.term}, {info.size_bytes} bytes")
+        self._runtime.core.ask_step()
 
 
 class DiskWatch:

@@ -42,8 +42,8 @@ _Waiting = tuple[Request, asyncio.Future[Answer]]
 class BulkMoves:
     """The operations of one drain. Only the node's event loop uses it."""
 
-    def __init__(self, node: Admission, requests: Requests) -> None:
-        self._node = node
+    def __init__(self, runtime: Admission, requests: Requests) -> None:
+        self._runtime = runtime
         self._requests = requests
         self._gathering: dict[str, list[_Waiting]] = {}  # for each target, the sessions of its next operation
         self._releases_begun = 0
@@ -52,12 +52,12 @@ class BulkMoves:
     @property
     def sessions_max(self) -> int:
         """The maximum number of sessions in one operation."""
-        group_bytes = self._node.core.config.limits.entry_bytes_max // 2
+        group_bytes = self._runtime.core.config.limits.entry_bytes_max // 2
         return min(BULK_SESSIONS_MAX, group_bytes // ops.CANDIDATE_BYTES_MAX)
 
     async def execute(self, target: str, candidates: list[Candidate]) -> Answer:
         """Move these released sessions to `target`. The answer does not list them, so check `has_left` afterwards."""
-        return await self._node.execute(self._requests.make(ops.move_in_bulk, (candidates, target)))
+        return await self._runtime.execute(self._requests.make(ops.move_in_bulk, (candidates, target)))
 
     def note_release_begun(self) -> None:
         """Record that the drain has begun to release a session, which will probably `join` soon."""
@@ -103,5 +103,5 @@ class BulkMoves:
 
     def has_left(self, session_id: str) -> bool:
         """Return whether the session has gone to another node, even if it has ended there since."""
-        record = self._node.machine.sessions.get(session_id)
-        return record is not None and record.owner != self._node.node_id
+        record = self._runtime.machine.sessions.get(session_id)
+        return record is not None and record.owner != self._runtime.node_id

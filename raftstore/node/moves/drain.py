@@ -67,8 +67,8 @@ HOW_TO_FORCE = "Fix that first, or drain it anyway with --force (`force` in the 
 class DrainBase(ABC):
     """The drain interface that both strategies implement."""
 
-    def __init__(self, node: ServingNode) -> None:
-        self._node = node
+    def __init__(self, runtime: ServingNode) -> None:
+        self._runtime = runtime
         self._is_stopping = False
         # `drain` and `undrain` are proposed under this lock, so that the last request wins.
         self._orders = asyncio.Lock()
@@ -93,22 +93,24 @@ class DrainBase(ABC):
         """Raise if this request is a drain move that has waited for its release and should no longer start."""
 
     def _is_drained(self) -> bool:
-        record = self._node.machine.nodes.get(self._node.node_id)
+        record = self._runtime.machine.nodes.get(self._runtime.node_id)
         return record is not None and record.draining
 
     async def _undrain(self, requests: Requests) -> None:
         if self._is_stopping:
-            raise Unavailable(Reason.NODE_STOPPING, f"{self._node.node_id} is stopping, so its drain cannot be undone")
-        await self._node.execute(requests.for_upkeep().make(ops.undrain))
+            raise Unavailable(
+                Reason.NODE_STOPPING, f"{self._runtime.node_id} is stopping, so its drain cannot be undone"
+            )
+        await self._runtime.execute(requests.for_upkeep().make(ops.undrain))
 
 
 class Drain(DrainBase):
     """Moves every session of this node to the other nodes. It can be run repeatedly."""
 
-    def __init__(self, node: ServingNode) -> None:
-        super().__init__(node)
-        self._requests = node.requests
-        self._bulk = BulkMoves(node, node.requests)
+    def __init__(self, runtime: ServingNode) -> None:
+        super().__init__(runtime)
+        self._requests = runtime.requests
+        self._bulk = BulkMoves(runtime, runtime.requests)
         self._targets: tuple[int, Placement] | None = None  # the log index they were computed at, and the successors
         self._progress: DrainProgress | None = None
         self._has_ended = asyncio.Event()  # whether the last drain has ended
@@ -127,16 +129,16 @@ class Drain(DrainBase):
         Raises Rejected if there is no other live node, and Unavailable if none of them is fit for this gateway's
         clients. A session that cannot be moved is counted as failed.
         """
-        node = self._node
+        runtime = self._runtime
         if end_in_ms is not None:
             raise InvalidArgument("end_in_ms", "is for the sticky strategy only, because here the sessions move")
-        if why_not_taken(node.core) is None:
-            await node.kept_values.wait_saved()
+        if why_not_taken(runtime.core) is None:
+            await runtime.kept_values.wait_saved()
         if self._progress is not None and self._progress["running"]:
             raise Rejected(Reason.NODE_DRAINING)
-        if refusal := why_not_taken(node.core):  # Otherwise the missing majority would look like a missing target.
+        if refusal := why_not_taken(runtime.core):  # Otherwise the missing majority would look like a missing target.
             raise refusal
-        if not successors(node, without=node.node_id).weights:
+        if not successors(runtime, without=runtime.node_id).weights:
             raise Rejected(Reason.NODE_NOT_LIVE, detail=NO_SUCCESSOR)
         self._is_forced = force
         self._waits_for_elections = True
@@ -144,18 +146,18 @@ class Drain(DrainBase):
         if why := self._why_no_fit_successor():
             raise _refusal(why)
         self._requests = requests.for_upkeep()
-        self._bulk = BulkMoves(node, self._requests)
+        self._bulk = BulkMoves(runtime, self._requests)
         progress: DrainProgress = {"running": True, "moved": 0, "failed": 0, "remaining": 0, "last_problem": None}
         self._progress = progress
         self._has_ended = asyncio.Event()
         try:
             async with self._orders:
                 was_drained = self._is_drained()
-                await node.execute(self._requests.make(ops.drain))
+                await runtime.execute(self._requests.make(ops.drain))
             self._lacks_successor = self._why_no_fit_successor()  # Of two concurrent drains, the later now sees both.
-            losses_before = copy(node.dispatcher.losses)
+            losses_before = copy(runtime.dispatcher.losses)
             await self._move_all(progress)
-            self._log_summary(progress, node.dispatcher.losses - losses_before)
+            self._log_summary(progress, runtime.dispatcher.losses - losses_before)
             is_done = progress["moved"] and not progress["failed"]
             if self._lacks_successor and not is_done and not was_drained:
                 await self._roll_back(progress, self._lacks_successor)
@@ -170,7 +172,7 @@ class Drain(DrainBase):
         problems = failed + skipped + losses.as_sentence()
         level = logging.WARNING if problems else logging.INFO
         moved = counted(progress["moved"], "session")
-        log.log(level, "%s has moved %s to other nodes%s", self._node.node_id, moved, problems)
+        log.log(level, "%s has moved %s to other nodes%s", self._runtime.node_id, moved, problems)
 
     async def undo(self, requests: Requests) -> None:
         """Accept sessions again, and wait for the moves that have already started.
@@ -190,7 +192,7 @@ class Drain(DrainBase):
         self._check_not_aborted()
         target = request.field("to")
         # Another gateway is fit, so the drain picks a new target.
-        if self._is_too_unfit(_fitness_of(self._node, target)):
+        if self._is_too_unfit(_fitness_of(self._runtime, target)):
             raise Rejected(Reason.NODE_NOT_LIVE, detail=f"{target} can no longer serve clients")
 
     # --- whether sessions may leave -----------------------------------------------------------------------------------
@@ -198,23 +200,22 @@ class Drain(DrainBase):
         """Return whether clients that are served here might not be served at a gateway of this fitness."""
         if self._is_forced or self._is_stopping:
             return False
-        return fitness < min(Fitness.STRAINED, _fitness_of(self._node, self._node.node_id))
+        return fitness < min(Fitness.STRAINED, _fitness_of(self._runtime, self._runtime.node_id))
 
     def _why_no_fit_successor(self) -> str | None:
         """Return why the clients are better off here than on any other node, or None."""
-        node = self._node
+        runtime = self._runtime
         if not self._is_too_unfit(Fitness.UNABLE):  # A node without a gateway need not check the others.
             return None
-        fittest = sorted(successors(node, without=node.node_id).weights)
+        fittest = sorted(successors(runtime, without=runtime.node_id).weights)
         if not fittest:
-            return f"{node.node_id} is a working gateway, and all other nodes are drained or down"
-        fitness = _fitness_of(node, fittest[0])
+            return f"{runtime.node_id} is a working gateway, and all other nodes are drained or down"
+        fitness = _fitness_of(runtime, fittest[0])
         if not self._is_too_unfit(fitness):
             return None
         problem = "cannot serve them" if fitness is Fitness.UNABLE else "fails a health check"
-        return (
-            f"{node.node_id} is a working gateway, and its clients would go to {' or '.join(fittest)}, which {problem}"
-        )
+        targets = " or ".join(fittest)
+        return f"{runtime.node_id} is a working gateway, and its clients would go to {targets}, which {problem}"
 
     def _why_aborted(self) -> str | None:
         """Return why no further session should leave, or None. An aborted drain stays aborted."""
@@ -229,24 +230,24 @@ class Drain(DrainBase):
 
     def _why_waiting_is_futile(self) -> str | None:
         """Return why no node would come for the sessions, or None. This ends the waits of a forced drain too."""
-        node = self._node
-        if not any(map(node.is_node_live, node.machine.nodes)):
+        runtime = self._runtime
+        if not any(map(runtime.is_node_live, runtime.machine.nodes)):
             return NO_SUCCESSOR
         # Without a majority, nobody can record the successor's death. Once this node's lease is over, it serves nobody.
-        if self._is_stopping and not node.core.lease.is_held and not node.core.raft.sees_majority():
-            return f"{node.node_id} has lost the majority"
-        anchor = node.gateway.steering.anchor
-        holder = None if anchor is None else owner_of(node, anchor)
+        if self._is_stopping and not runtime.core.lease.is_held and not runtime.core.raft.sees_majority():
+            return f"{runtime.node_id} has lost the majority"
+        anchor = runtime.gateway.steering.anchor
+        holder = None if anchor is None else owner_of(runtime, anchor)
         if holder is not None and self._waits_for_operator(holder):
             return f"{holder} holds {anchor} and is gone. Run `raftstore status`"
         return None
 
     def _waits_for_operator(self, node_id: str) -> bool:
         """Return whether that node is gone, and no other one will take over from it automatically."""
-        core = self._node.core
+        core = self._runtime.core
         if node_id not in core.replica.gone:
             return False
-        return core.config.takeover != "auto" or may_serve(self._node.machine, node_id)
+        return core.config.takeover != "auto" or may_serve(self._runtime.machine, node_id)
 
     async def _roll_back(self, progress: DrainProgress, why: str) -> None:
         """Accept clients again. If none has left, the drain had no effect and is refused."""
@@ -254,7 +255,7 @@ class Drain(DrainBase):
             async with self._orders:
                 await self._undrain(self._requests)
         except RaftstoreError as problem:
-            advice = f"Run `raftstore undrain --node {self._node.node_id}` or restart it to accept clients again"
+            advice = f"Run `raftstore undrain --node {self._runtime.node_id}` or restart it to accept clients again"
             progress["last_problem"] = f"{why}. The drain could not be undone ({problem}). {advice}"
             return
         progress["last_problem"] = f"{why}, so {UNDONE}"
@@ -268,16 +269,16 @@ class Drain(DrainBase):
         The machine assigns no more sessions to a draining node, so a list made after that commit is complete. It
         includes sessions that are still arriving from another node.
         """
-        node = self._node
-        mine = [record.session_id async for record in living_sessions(node, node.node_id)]
+        runtime = self._runtime
+        mine = [record.session_id async for record in living_sessions(runtime, runtime.node_id)]
         progress["remaining"] = len(mine)
-        if node.gateway.steering.anchor is None:
+        if runtime.gateway.steering.anchor is None:
             left = await self._await_fetches(progress, mine)
-            if not node.server.needs_release():
+            if not runtime.server.needs_release():
                 left = await self._move_in_parts(progress, left)
             await for_each(left, partial(self._hand_over, progress))
         else:
-            await self._let_follow_anchor(progress, mine, node.gateway.steering.anchor)
+            await self._let_follow_anchor(progress, mine, runtime.gateway.steering.anchor)
 
     async def _move_in_parts(self, progress: DrainProgress, mine: list[str]) -> list[str]:
         """Move the sessions that need no release, without a task for each. Returns those that need individual moves."""
@@ -295,13 +296,13 @@ class Drain(DrainBase):
 
     async def _move_part(self, progress: DrainProgress, part: list[str]) -> set[str]:
         """Move these sessions with one operation per target. Returns those that were counted as moved or failed."""
-        node = self._node
-        placement = successors(node)
-        if why_not_taken(node.core) or self._why_aborted() or not placement.weights:
+        runtime = self._runtime
+        placement = successors(runtime)
+        if why_not_taken(runtime.core) or self._why_aborted() or not placement.weights:
             return set()
-        versions = {record.session_id: record.state_version for one in part if (record := usable(node, one))}
+        versions = {record.session_id: record.state_version for one in part if (record := usable(runtime, one))}
         by_target: dict[str, list[Candidate]] = {}
-        with node.releases.give_up_at_once(versions) as ready:
+        with runtime.releases.give_up_at_once(versions) as ready:
             for session_id in ready:
                 target = placement.preferred_node(session_id)
                 assert target is not None
@@ -336,7 +337,7 @@ class Drain(DrainBase):
         if not progress["failed"]:
             left = await self._await_fetches(progress, left)
         if left and not progress["failed"]:
-            holder = owner_of(self._node, anchor) or "nobody"
+            holder = owner_of(self._runtime, anchor) or "nobody"
             unfetched = f"{holder} holds {anchor} but has not fetched this session; see its status"
             why = self._why_aborted() or self._why_waiting_is_futile() or unfetched
             progress["last_problem"] = f"{left[0]}: {why}"
@@ -345,19 +346,19 @@ class Drain(DrainBase):
 
     async def _await_fetches(self, progress: DrainProgress, mine: list[str]) -> list[str]:
         """Wait for other nodes to fetch the sessions that they are expected to. Returns all remaining sessions."""
-        node = self._node
+        runtime = self._runtime
         loop = asyncio.get_running_loop()
-        if not node.gateway.steering.fetch_timeout_s:
+        if not runtime.gateway.steering.fetch_timeout_s:
             return mine
-        until_s = loop.time() + node.gateway.steering.fetch_timeout_s + FETCH_S * len(mine)
+        until_s = loop.time() + runtime.gateway.steering.fetch_timeout_s + FETCH_S * len(mine)
         while loop.time() < until_s:
-            records = [record for session_id in mine if (record := living(node, session_id, node.node_id))]
+            records = [record for session_id in mine if (record := living(runtime, session_id, runtime.node_id))]
             if len(records) < len(mine):
                 left = {record.session_id for record in records}
-                progress["moved"] += sum(s not in left and owner_of(node, s) is not None for s in mine)
+                progress["moved"] += sum(s not in left and owner_of(runtime, s) is not None for s in mine)
                 progress["remaining"] -= len(mine) - len(records)
                 mine = [record.session_id for record in records]
-            is_awaited = any(node.gateway.steering.is_fetched(to_session(record)) for record in records)
+            is_awaited = any(runtime.gateway.steering.is_fetched(to_session(record)) for record in records)
             if not is_awaited or self._why_aborted() or self._why_waiting_is_futile():
                 break
             await asyncio.sleep(FETCH_POLL_S)
@@ -366,7 +367,7 @@ class Drain(DrainBase):
     async def _hand_over(self, progress: DrainProgress, session_id: str) -> bool:
         try:
             # The wait comes before the session is read, because its client may change it meanwhile.
-            async with self._node.server.room_to_release(session_id):
+            async with self._runtime.server.room_to_release(session_id):
                 has_moved = await self._move_away(session_id)
             if has_moved or self._was_fetched(session_id):
                 progress["moved"] += 1
@@ -383,7 +384,7 @@ class Drain(DrainBase):
         The wait may end in the middle of the last fetch, because a frozen session has no binding that would indicate
         one.
         """
-        return bool(self._node.gateway.steering.fetch_timeout_s) and owner_of(self._node, session_id) is not None
+        return bool(self._runtime.gateway.steering.fetch_timeout_s) and owner_of(self._runtime, session_id) is not None
 
     async def _move_away(self, session_id: str) -> bool:
         """Return True once the session has moved, or False if it ended or left on its own. Raises if it stays.
@@ -400,7 +401,9 @@ class Drain(DrainBase):
                 raise Rejected(Reason.NODE_NOT_LIVE, detail=NO_SUCCESSOR)
             try:
                 if tries_left < MOVE_TRIES - 1:
-                    await migrate(self._node, self._requests, session_id, record.state_version, target, "DRAIN", None)
+                    await migrate(
+                        self._runtime, self._requests, session_id, record.state_version, target, "DRAIN", None
+                    )
                     return True
                 if await self._release_and_join(record, target):
                     return True
@@ -416,13 +419,13 @@ class Drain(DrainBase):
 
     async def _outlasts_election(self) -> bool:
         """Wait for a leader and the lease while a majority lives. Returns whether sessions can move again."""
-        core = self._node.core
+        core = self._runtime.core
 
         def is_decided() -> bool:
             return (core.raft.has_quorum and core.lease.is_held) or not core.raft.sees_majority()
 
         if self._waits_for_elections and core.raft.sees_majority():
-            within_ms = self._node.config.timing.op_timeout_ms
+            within_ms = self._runtime.config.timing.op_timeout_ms
             if not await polling.becomes_true(core, is_decided, within_ms):
                 self._waits_for_elections = False
         return self._waits_for_elections and core.raft.sees_majority()
@@ -432,14 +435,14 @@ class Drain(DrainBase):
         freeze = self._requests.make(ops.freeze, (record.session_id, record.state_version, "DRAIN", target))
         freeze.is_own_version = True
         self._bulk.note_release_begun()
-        await self._node.releases.give_up(freeze, self._bulk.join)
+        await self._runtime.releases.give_up(freeze, self._bulk.join)
         return self._bulk.has_left(record.session_id)
 
     def _successors(self) -> Placement:
         """Return the successors as of the last entry. The machine rejects a target whose lease has expired since."""
-        index = self._node.machine.index
+        index = self._runtime.machine.index
         if self._targets is None or self._targets[0] != index:
-            self._targets = index, successors(self._node)
+            self._targets = index, successors(self._runtime)
         return self._targets[1]
 
     async def _when_movable(self, session_id: str) -> SessionRecord | None:
@@ -448,18 +451,21 @@ class Drain(DrainBase):
         A frozen session is resumed here, is transferred, or thaws when its freeze timeout expires. Raises if the drain
         is aborted, or if no node is left to take the session.
         """
-        node = self._node
-        wait_s = int(node.machine.params["freeze_timeout_ms"]) / 1_000 + THAW_GRACE_S
+        runtime = self._runtime
+        wait_s = int(runtime.machine.params["freeze_timeout_ms"]) / 1_000 + THAW_GRACE_S
         for _ in range(round(wait_s / THAW_POLL_S)):
-            record = living(node, session_id, node.node_id)
+            record = living(runtime, session_id, runtime.node_id)
             if record is None:
                 return None
             self._check_not_aborted()
             if record.state != FROZEN:
                 return record
-            with node.turns.take_free((session_id,)) as free, suppress(RaftstoreError):  # The next round checks again.
-                if free and unclaimed_session(node, session_id):
-                    await resume_unclaimed(node, self._requests, session_id)
+            with (
+                runtime.turns.take_free((session_id,)) as free,
+                suppress(RaftstoreError),
+            ):  # The next round checks again.
+                if free and unclaimed_session(runtime, session_id):
+                    await resume_unclaimed(runtime, self._requests, session_id)
                     continue
             if why := self._why_waiting_is_futile():
                 raise Rejected(Reason.NODE_NOT_LIVE, detail=why)
@@ -467,10 +473,10 @@ class Drain(DrainBase):
         raise Rejected(Reason.SESSION_FROZEN, detail="it is still frozen for another move")
 
 
-def _fitness_of(node: ServingNode, node_id: str) -> Fitness:
+def _fitness_of(runtime: ServingNode, node_id: str) -> Fitness:
     """Return the fitness that a node's current process reported. A node without a gateway counts as unable."""
-    record = node.machine.nodes.get(node_id)
-    report = GatewayReport.read(node.machine.table, node_id)
+    record = runtime.machine.nodes.get(node_id)
+    report = GatewayReport.read(runtime.machine.table, node_id)
     return report.fitness if record is not None and report.is_from(record.incarnation) else Fitness.UNABLE
 
 
@@ -481,8 +487,8 @@ def _refusal(why: str) -> Unavailable:
 class StickyDrain(DrainBase):
     """Drains a sticky node. Its sessions cannot move, so they end when their TTL expires, or at a given time."""
 
-    def __init__(self, node: ServingNode) -> None:
-        super().__init__(node)
+    def __init__(self, runtime: ServingNode) -> None:
+        super().__init__(runtime)
         self._has_begun = False  # whether the node has stopped accepting new sessions
         self._last_end_ms = 0  # when the last TTL expires, in cluster time
         self._end_at_ms: int | None = None  # when the node ends the remaining sessions, in cluster time
@@ -497,8 +503,8 @@ class StickyDrain(DrainBase):
         return self._progress() if self._has_begun else None
 
     def _progress(self) -> DrainProgress:
-        machine = self._node.machine
-        remaining = machine.tally.owned.get(self._node.node_id, 0)
+        machine = self._runtime.machine
+        remaining = machine.tally.owned.get(self._runtime.node_id, 0)
         end_ms = self._last_end_ms if self._end_at_ms is None else min(self._last_end_ms, self._end_at_ms)
         return {
             "remaining": remaining,
@@ -524,25 +530,25 @@ class StickyDrain(DrainBase):
                 self.cancel()  # The undrain may have succeeded, and ending a session is irreversible.
                 raise
             self.cancel()
-            self._has_begun = self._node.is_draining = False
+            self._has_begun = self._runtime.is_draining = False
             self._last_problem = None
 
     async def _begin(self, requests: Requests, end_in_ms: int | None) -> DrainProgress:
         # From here on no renewal is proposed, and earlier ones precede the drain in the log. No session gets more time
         # after the drain, so the longest TTL needs to be looked up only once.
-        self._node.is_draining = True
+        self._runtime.is_draining = True
         try:
-            await self._node.execute(requests.make(ops.drain))
+            await self._runtime.execute(requests.make(ops.drain))
         except Rejected, Unavailable:
-            self._node.is_draining = self._has_begun  # A drain that was refused has no later effect.
+            self._runtime.is_draining = self._has_begun  # A drain that was refused has no later effect.
             raise
         self._has_begun = True
         self._last_end_ms = 0
-        async for record in living_sessions(self._node, self._node.node_id):
+        async for record in living_sessions(self._runtime, self._runtime.node_id):
             self._last_end_ms = max(self._last_end_ms, record.expires_at_ms)
         self.cancel()
         if end_in_ms is not None:
-            self._end_at_ms = self._node.machine.clock_ms + end_in_ms
+            self._end_at_ms = self._runtime.machine.clock_ms + end_in_ms
             self._ending = asyncio.get_running_loop().create_task(self._end_all(end_in_ms))
         return self._progress()
 
@@ -554,15 +560,15 @@ class StickyDrain(DrainBase):
 
     async def _end_all(self, in_ms: int) -> None:
         await asyncio.sleep(in_ms / 1_000)
-        while left := [record.session_id async for record in living_sessions(self._node, self._node.node_id)]:
+        while left := [record.session_id async for record in living_sessions(self._runtime, self._runtime.node_id)]:
             await for_each(left, self._end)
             await asyncio.sleep(END_AGAIN_S)
 
     async def _end(self, session_id: str) -> bool:
-        record = usable(self._node, session_id)
+        record = usable(self._runtime, session_id)
         try:
             if record is not None:
-                await self._node.execute(_end_of(record))
+                await self._runtime.execute(_end_of(record))
         except RaftstoreError as problem:
             self._last_problem = f"{session_id}: {problem}"
             # If the node is unavailable, the other sessions would fail too. `_end_all` retries them.

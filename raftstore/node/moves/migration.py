@@ -22,7 +22,13 @@ from raftstore.types import Session
 
 
 async def migrate(
-    node: ServingNode, requests: Requests, session_id: str, version: int, to: str, reason: str, timeout_ms: int | None
+    runtime: ServingNode,
+    requests: Requests,
+    session_id: str,
+    version: int,
+    to: str,
+    reason: str,
+    timeout_ms: int | None,
 ) -> Session:
     """Move a session to node `to`, which must resume it. Returns the session as the transfer left it.
 
@@ -36,31 +42,33 @@ async def migrate(
     """
     freeze = requests.make(ops.freeze, (session_id, version, reason, to), timeout_ms)
     freeze.is_own_version = reason == "DRAIN"
-    frozen = await node.give_up(freeze)
-    return await finish_move(node, requests, frozen.record, timeout_ms)
+    frozen = await runtime.give_up(freeze)
+    return await finish_move(runtime, requests, frozen.record, timeout_ms)
 
 
-async def finish_move(node: ServingNode, requests: Requests, frozen: SessionRecord, timeout_ms: int | None) -> Session:
+async def finish_move(
+    runtime: ServingNode, requests: Requests, frozen: SessionRecord, timeout_ms: int | None
+) -> Session:
     """Transfer a session that this node has frozen. If the cluster rejects that, thaw it and raise the rejection."""
     step = (frozen.session_id, frozen.state_version)
     try:
-        moved = await node.execute(requests.make(ops.transfer, step, timeout_ms), begun=True)
+        moved = await runtime.execute(requests.make(ops.transfer, step, timeout_ms), begun=True)
     except Rejected as refusal:
-        thawed = await node.execute(requests.make(ops.thaw, step, timeout_ms), begun=True)
+        thawed = await runtime.execute(requests.make(ops.thaw, step, timeout_ms), begun=True)
         stays = Rejected(refusal.reason, to_session(thawed.record), detail=refusal.detail)
-        node.add_owner_address(stays)
+        runtime.add_owner_address(stays)
         raise stays from None
     return to_session(moved.record)
 
 
-def unclaimed_session(node: ServingNode, session_id: str) -> SessionRecord | None:
+def unclaimed_session(runtime: ServingNode, session_id: str) -> SessionRecord | None:
     """Return the session if it was moved here, is still frozen, and there is no `on_assigned` to resume it."""
-    record = living(node, session_id, node.node_id)
-    return record if record is not None and record.transferred and not node.server.resumes_every_arrival() else None
+    record = living(runtime, session_id, runtime.node_id)
+    return record if record is not None and record.transferred and not runtime.server.resumes_every_arrival() else None
 
 
-async def resume_unclaimed(node: ServingNode, requests: Requests, session_id: str) -> bool:
+async def resume_unclaimed(runtime: ServingNode, requests: Requests, session_id: str) -> bool:
     """Resume a session without a binding if it is unclaimed, so that it can move again. Returns whether it was."""
-    if record := unclaimed_session(node, session_id):
-        await node.execute(requests.make(ops.resume, (session_id, record.state_version, None)))
+    if record := unclaimed_session(runtime, session_id):
+        await runtime.execute(requests.make(ops.resume, (session_id, record.state_version, None)))
     return record is not None

@@ -11,7 +11,7 @@ from raftstore.ownership.gateway_reports import Fitness, GatewayReport
 from raftstore.routing import Placement
 
 
-def successors(node: ServingNode, without: str = "", well_for_ms: int | None = None) -> Placement:
+def successors(runtime: ServingNode, without: str = "", well_for_ms: int | None = None) -> Placement:
     """Return the nodes that get the sessions of a stopping or lost node. All nodes agree, unless one is lagging.
 
     These are the nodes that can currently accept sessions, with their weights. If all weights are 0, the shares are
@@ -19,20 +19,22 @@ def successors(node: ServingNode, without: str = "", well_for_ms: int | None = N
     healthy for that long count, so the result may be empty.
     """
     if well_for_ms is not None:
-        return fittest(node, (without,), lambda report: 0 < report.well_since_ms <= node.machine.clock_ms - well_for_ms)
-    return fittest(node, (without,), lambda report: True)
+        return fittest(
+            runtime, (without,), lambda report: 0 < report.well_since_ms <= runtime.machine.clock_ms - well_for_ms
+        )
+    return fittest(runtime, (without,), lambda report: True)
 
 
-def fittest(node: ServingNode, without: Container[str], counts: Callable[[GatewayReport], bool]) -> Placement:
+def fittest(runtime: ServingNode, without: Container[str], counts: Callable[[GatewayReport], bool]) -> Placement:
     """Return the healthiest of the nodes that can be given sessions now, and whose reports count.
 
     Only the report of a node's current process is meaningful. A node without one ranks last.
     """
-    machine = node.machine
+    machine = runtime.machine
     members = () if machine.cluster_map is None else machine.cluster_map.members
     by_fitness: dict[Fitness, dict[str, int]] = {}
     for member in members:
-        if member.node_id not in without and node.is_node_live(member.node_id):
+        if member.node_id not in without and runtime.is_node_live(member.node_id):
             report = GatewayReport.read(machine.table, member.node_id)
             if not report.is_from(machine.nodes[member.node_id].incarnation):
                 report = GatewayReport()
@@ -43,19 +45,19 @@ def fittest(node: ServingNode, without: Container[str], counts: Callable[[Gatewa
     return placement_of(tuple(weights.items()))
 
 
-def successor_rule(node: ServingNode, placement: Placement) -> Callable[[str], str | None]:
+def successor_rule(runtime: ServingNode, placement: Placement) -> Callable[[str], str | None]:
     """Return a function that gives each session's successor. With an anchor it is the same for all (`Steering`)."""
-    anchor = node.gateway.steering.anchor
+    anchor = runtime.gateway.steering.anchor
     if anchor is None:
         return placement.preferred_node
-    owner = owner_of(node, anchor)
+    owner = owner_of(runtime, anchor)
     successor = owner if owner in placement.weights else placement.preferred_node(anchor)
     return lambda session_id: successor
 
 
-def owner_of(node: ServingNode, session_id: str) -> str | None:
+def owner_of(runtime: ServingNode, session_id: str) -> str | None:
     """Return who owns a session, or None if there is none or it has ended."""
-    record = node.machine.sessions.get(session_id)
+    record = runtime.machine.sessions.get(session_id)
     return None if record is None or record.state == TERMINATED else record.owner
 
 

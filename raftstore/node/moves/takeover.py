@@ -55,8 +55,8 @@ TABLE_TRIES = 20  # maximum attempts to change the shared table, which others ma
 class Takeovers:
     """Takes over from nodes that are gone. Only the node's event loop uses it."""
 
-    def __init__(self, node: ServingNode) -> None:
-        self._node = node
+    def __init__(self, runtime: ServingNode) -> None:
+        self._runtime = runtime
         self._under_way: dict[str, asyncio.Task[None]] = {}
         self._asked_by: dict[str, str | None] = {}  # who ordered the last takeover from each node
         self._last_problem: str | None = None
@@ -66,17 +66,19 @@ class Takeovers:
 
     def note_lease(self) -> None:
         """Record this node's lease, because a late renewal indicates an outage. Call this after each entry."""
-        node = self._node
-        self._outages.note_lease(node.owned.lease_until_ns // 10**6, node.clock.now_ns() // 10**6, node.core.config)
+        runtime = self._runtime
+        self._outages.note_lease(
+            runtime.owned.lease_until_ns // 10**6, runtime.clock.now_ns() // 10**6, runtime.core.config
+        )
 
     def tick(self) -> None:
         """Start any automatic takeover that is due. Call this when a node is gone, and periodically."""
-        core = self._node.core
-        machine = self._node.machine
+        core = self._runtime.core
+        machine = self._runtime.machine
         if core.config.takeover != "auto" or core.stopped is not None:
             return
         self.note_lease()
-        wait_ms = self._outages.wait_ms(self._node.clock.now_ns() // 10**6)
+        wait_ms = self._outages.wait_ms(self._runtime.clock.now_ns() // 10**6)
         for node_id in sorted(core.replica.gone):
             if not self._left(node_id) or may_serve(machine, node_id):
                 continue
@@ -92,12 +94,12 @@ class Takeovers:
 
     def is_gone(self, node_id: str) -> bool:
         """Return whether all leases of that node have expired. The cluster forgets a removed node only after that."""
-        return node_id in self._node.core.replica.gone or node_id not in self._node.machine.nodes
+        return node_id in self._runtime.core.replica.gone or node_id not in self._runtime.machine.nodes
 
     def begin(self, gone: str, *, automatic: bool, asked_by: str | None = None) -> asyncio.Task[None] | None:
         """Start taking over from `gone`, unless that is in progress. Returns None if nothing can be taken now."""
         task = self._under_way.get(gone)
-        if task is None and self._left(gone) and why_not_taken(self._node.core) is None:
+        if task is None and self._left(gone) and why_not_taken(self._runtime.core) is None:
             self._asked_by[gone] = asked_by if ops.is_id(asked_by) else None
             task = self._under_way[gone] = asyncio.get_running_loop().create_task(self._run(gone, automatic))
             task.add_done_callback(lambda _: self._under_way.pop(gone))
@@ -110,8 +112,8 @@ class Takeovers:
 
     async def order(self, gone: str, asked_by: str | None) -> FailoverResult:
         """Make all nodes take over from `gone`, at an operator's request. See `Node.failover_all`."""
-        core = self._node.core
-        machine = self._node.machine
+        core = self._runtime.core
+        machine = self._runtime.machine
         if gone not in machine.nodes and GATEWAYS + gone not in machine.table.entries:
             raise InvalidArgument("owner", f"there is no node {gone!r}. Use one of: {', '.join(sorted(machine.nodes))}")
         if refusal := why_not_taken(core):
@@ -120,12 +122,12 @@ class Takeovers:
             # Check before each attempt. The node may have come back, and its report must then not be deleted.
             if not self.is_gone(gone):
                 raise Rejected(Reason.OWNER_STILL_LIVE, detail=f"the lease of {gone} has not expired yet")
-            if GatewayReport.read(self._node.machine.table, gone).has_gate:
+            if GatewayReport.read(self._runtime.machine.table, gone).has_gate:
                 break
             # The operator vouches that there is no need to wait.
-            fields = self._node.machine.table.version, [(GATEWAYS + gone, None)]
+            fields = self._runtime.machine.table.version, [(GATEWAYS + gone, None)]
             try:
-                await self._node.execute(self._node.requests.for_upkeep().make(ops.change_table, fields))
+                await self._runtime.execute(self._runtime.requests.for_upkeep().make(ops.change_table, fields))
             except Rejected as problem:
                 if problem.reason is not Reason.VERSION_MISMATCH or not left:
                     raise  # Otherwise the table was changed concurrently, so retry.
@@ -136,8 +138,8 @@ class Takeovers:
         task = self.begin(gone, automatic=False, asked_by=asked_by)
         if task is not None:
             await asyncio.wait((task,))
-        owners = Counter(record.owner for one in sessions if (record := self._node.machine.sessions.get(one)))
-        refused = sum(living(self._node, one, gone) is not None for one in sessions)
+        owners = Counter(record.owner for one in sessions if (record := self._runtime.machine.sessions.get(one)))
+        refused = sum(living(self._runtime, one, gone) is not None for one in sessions)
         del owners[gone]
         if refused and (drained := self._drained_survivors()):
             self._last_problem = undrain_first(drained)
@@ -145,18 +147,18 @@ class Takeovers:
 
     def _drained_survivors(self) -> list[str]:
         """Return the drained nodes that are up, unless another node can take sessions."""
-        if successors(self._node).weights:
+        if successors(self._runtime).weights:
             return []
-        nodes = self._node.machine.nodes
+        nodes = self._runtime.machine.nodes
         return sorted(node_id for node_id, record in nodes.items() if record.draining and not self.is_gone(node_id))
 
     def _left(self, gone: str) -> int:
         """Return how many sessions are waiting for a new owner."""
-        return self._node.machine.tally.owned.get(gone, 0) if gone in self._node.core.replica.gone else 0
+        return self._runtime.machine.tally.owned.get(gone, 0) if gone in self._runtime.core.replica.gone else 0
 
     async def _waiting(self, gone: str) -> AsyncIterator[SessionRecord]:
         """Iterate over the sessions that need a new owner. The others have just ended together with their owner."""
-        async for record in living_sessions(self._node, gone):
+        async for record in living_sessions(self._runtime, gone):
             if record.policy != "terminate":
                 yield record
 
@@ -169,17 +171,17 @@ class Takeovers:
                 return
 
     async def _take(self, gone: str, automatic: bool, only_own_share: bool) -> None:
-        me = self._node.node_id
-        placement = successors(self._node)
+        me = self._runtime.node_id
+        placement = successors(self._runtime)
         if me not in placement.weights:
             return
-        successor = successor_rule(self._node, placement)
+        successor = successor_rule(self._runtime, placement)
         found = [
             record.session_id
             async for record in self._waiting(gone)
             if not only_own_share or successor(record.session_id) == me
         ]
-        anchor = self._node.gateway.steering.anchor
+        anchor = self._runtime.gateway.steering.anchor
         found.sort(key=lambda session_id: session_id != anchor)  # All others wait for it.
         self.taking += 1
         try:
@@ -192,7 +194,7 @@ class Takeovers:
 
     def _in_parts(self, session_ids: list[str]) -> list[list[str]]:
         """Divide the sessions among operations. The first goes alone, so that the anchor arrives early."""
-        group_bytes = self._node.core.config.limits.entry_bytes_max // 2
+        group_bytes = self._runtime.core.config.limits.entry_bytes_max // 2
         size = min(ops.SWEEP_MAX, group_bytes // ops.CANDIDATE_BYTES_MAX)
         return [session_ids[:1], *(session_ids[at : at + size] for at in range(1, len(session_ids), size))]
 
@@ -200,8 +202,8 @@ class Takeovers:
         """Take these sessions with one operation. Those whose turn another call holds follow one by one."""
         if len(session_ids) == 1:
             return await self._take_one(gone, automatic, session_ids[0])
-        with self._node.turns.take_free(session_ids) as free:
-            records = [record for one in session_ids if one in free and (record := living(self._node, one, gone))]
+        with self._runtime.turns.take_free(session_ids) as free:
+            records = [record for one in session_ids if one in free and (record := living(self._runtime, one, gone))]
             if records and not await self._take_in_bulk(gone, automatic, records):
                 return False
         others = [session_id for session_id in session_ids if session_id not in free]
@@ -210,15 +212,15 @@ class Takeovers:
     async def _take_in_bulk(self, gone: str, automatic: bool, records: list[SessionRecord]) -> bool:
         candidates = [[record.session_id, record.state_version] for record in records]
         request = self._request(gone, ops.failover_in_bulk, (candidates, automatic))
-        answer = await self._propose(request, automatic, lambda _: self._node.core.replica.taken_by(request))
-        if left := next((one.session_id for one in records if living(self._node, one.session_id, gone)), None):
+        answer = await self._propose(request, automatic, lambda _: self._runtime.core.replica.taken_by(request))
+        if left := next((one.session_id for one in records if living(self._runtime, one.session_id, gone)), None):
             why = answer.reason or "it was refused, and its audit event has the reason"
             self._last_problem = f"{left}: {why} {answer.detail}".rstrip()
         return self._may_go_on(gone, answer)
 
     async def _take_one(self, gone: str, automatic: bool, session_id: str) -> bool:
-        async with self._node.turns.take(session_id):
-            record = living(self._node, session_id, gone)  # It may have been taken since the list was made.
+        async with self._runtime.turns.take(session_id):
+            record = living(self._runtime, session_id, gone)  # It may have been taken since the list was made.
             if record is None:
                 return True
             answer = await self._failover(record, automatic)
@@ -247,7 +249,7 @@ class Takeovers:
 
     def _request(self, gone: str, op: ops.Operation, fields: tuple[Any, ...]) -> Request:
         # Use the maximum timeout. If the leader is lost, the next one gets the same operation.
-        request = self._node.requests.for_upkeep().make(op, fields, self._node.config.timing.op_timeout_max_ms)
+        request = self._runtime.requests.for_upkeep().make(op, fields, self._runtime.config.timing.op_timeout_max_ms)
         request.asked_by = self._asked_by.get(gone)
         return request
 
@@ -261,12 +263,12 @@ class Takeovers:
             # Notify the application right now, so that if the session is lost or given up a moment later, the
             # notifications arrive in the right order.
             if answer.decided and answer.reason is None:
-                self._node.server.accept([to_session(record) for record in taken(answer)])
+                self._runtime.server.accept([to_session(record) for record in taken(answer)])
             settle(future, answer)
 
         ticket = Ticket(request, deliver)
         if automatic:
-            self._node.submit(ticket)
+            self._runtime.submit(ticket)
         else:
-            self._node.submit_ordered(ticket)
+            self._runtime.submit_ordered(ticket)
         return future

@@ -247,20 +247,20 @@ class Read:
     out. A read proposes nothing, so giving up never has an effect.
     """
 
-    __slots__ = ("_deliver", "_expiry", "_is_over", "_node", "_timeout_ms")
+    __slots__ = ("_deliver", "_expiry", "_is_over", "_runtime", "_timeout_ms")
 
-    def __init__(self, node: Admission, deliver: Callable[[Unavailable | None], object], timeout_ms: int) -> None:
-        self._node = node
+    def __init__(self, runtime: Admission, deliver: Callable[[Unavailable | None], object], timeout_ms: int) -> None:
+        self._runtime = runtime
         self._deliver = deliver
         self._timeout_ms = timeout_ms
         self._is_over = False
-        self._expiry = node._loop.call_later(timeout_ms / 1000, self._expired)
+        self._expiry = runtime._loop.call_later(timeout_ms / 1000, self._expired)
 
     def ask(self) -> None:
         """Ask the current leader to confirm the read."""
         if self._is_over:
             return
-        refusal = self._node.core.read(self._confirmed)
+        refusal = self._runtime.core.read(self._confirmed)
         if refusal is not None:
             self._end(refusal)
 
@@ -270,10 +270,10 @@ class Read:
         if good:
             self._end(None)
         else:
-            self._node._loop.call_later(ASK_AGAIN_S, self.ask)
+            self._runtime._loop.call_later(ASK_AGAIN_S, self.ask)
 
     def _expired(self) -> None:
-        detail = f"no majority confirmed within {self._timeout_ms} ms that {self._node.node_id} is up to date"
+        detail = f"no majority confirmed within {self._timeout_ms} ms that {self._runtime.node_id} is up to date"
         self._end(Unavailable(Reason.NO_QUORUM, detail))
 
     def _end(self, answer: Unavailable | None) -> None:

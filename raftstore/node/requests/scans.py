@@ -19,31 +19,31 @@ SCAN_BATCH = 512  # how many sessions are scanned before yielding to callers' op
 MOVABLE = (SessionState.ATTACHED, SessionState.RECOVERING)
 
 
-def living(node: Admission, session_id: str, owner: str) -> SessionRecord | None:
+def living(runtime: Admission, session_id: str, owner: str) -> SessionRecord | None:
     """Return the session if it belongs to that owner and has not ended."""
-    record = node.machine.sessions.get(session_id)
+    record = runtime.machine.sessions.get(session_id)
     return record if record is not None and record.owner == owner and record.state != TERMINATED else None
 
 
-def usable(node: Admission, session_id: str) -> SessionRecord | None:
+def usable(runtime: Admission, session_id: str) -> SessionRecord | None:
     """Return the session if it belongs to this node and has neither ended nor been frozen."""
-    record = living(node, session_id, node.node_id)
+    record = living(runtime, session_id, runtime.node_id)
     return record if record is not None and record.state in MOVABLE else None
 
 
-async def living_sessions(node: Admission, owner: str) -> AsyncIterator[SessionRecord]:
+async def living_sessions(runtime: Admission, owner: str) -> AsyncIterator[SessionRecord]:
     """Iterate over all sessions of that owner that have not ended.
 
     There may be millions, so this regularly yields to callers' operations.
     """
-    sessions = node.machine.sessions
+    sessions = runtime.machine.sessions
     may_match = sessions.may_match(owner, None)
     frozen = sessions.freeze()  # This view does not change while we read it. A copy would take too long.
     try:
         ids = iter(frozen)
         while some := list(islice(ids, SCAN_BATCH)):
             for session_id in filter(may_match, some):
-                record = living(node, session_id, owner)
+                record = living(runtime, session_id, owner)
                 if record is not None:
                     yield record
             await asyncio.sleep(0)
@@ -73,33 +73,33 @@ async def for_each[T](
     return all(await asyncio.gather(*(worker() for _ in range(min(at_once or SESSIONS_AT_ONCE, len(sessions))))))
 
 
-def swept(node: Admission, session_id: str) -> SessionRecord | None:
+def swept(runtime: Admission, session_id: str) -> SessionRecord | None:
     """Return the session as the next sweep will leave it, or None."""
-    machine = node.machine
+    machine = runtime.machine
     record = machine.sessions.get(session_id)
     return None if record is None else as_swept(machine, record)
 
 
-def peek_session(node: Admission, session_id: str) -> Session | None:
+def peek_session(runtime: Admission, session_id: str) -> Session | None:
     """Return the session from any thread, or None if only `get_session` on the node's loop can answer.
 
     Another thread can see an entry half applied. An owner may look lost then, although the entry gives it a lease.
     """
-    machine = node.machine
+    machine = runtime.machine
     record = machine.sessions.get(session_id)
     if record is None:
-        raise _missing(node, session_id)
+        raise _missing(runtime, session_id)
     return None if ended_with_owner(machine, record, machine.clock_ms) else _as_read(record)
 
 
-async def get_session(node: Admission, session_id: str) -> Session:
+async def get_session(runtime: Admission, session_id: str) -> Session:
     """Return the session from this replica. This is a coroutine only so that it can run on the node's loop.
 
     Raises Rejected (SESSION_NOT_FOUND) if there is none, or Unavailable if this node cannot know that yet.
     """
-    record = swept(node, session_id)
+    record = swept(runtime, session_id)
     if record is None:
-        raise _missing(node, session_id)
+        raise _missing(runtime, session_id)
     return _as_read(record)
 
 
@@ -108,8 +108,8 @@ def _as_read(record: SessionRecord) -> Session:
     return with_value(to_session(record), record.value, spent_proofs(record))
 
 
-def _missing(node: Admission, session_id: str) -> Rejected | Unavailable:
-    if not node.core.replica.is_joined:
-        detail = f"{node.node_id} has not caught up since it started, so it does not know whether the session exists"
+def _missing(runtime: Admission, session_id: str) -> Rejected | Unavailable:
+    if not runtime.core.replica.is_joined:
+        detail = f"{runtime.node_id} has not caught up since it started, so it does not know whether the session exists"
         return Unavailable(Reason.NO_QUORUM, detail)
     return Rejected(Reason.SESSION_NOT_FOUND, session_id=session_id)

@@ -14,20 +14,20 @@ from raftstore.ownership.ungated import Hold, hold_of, ungated_nodes
 from raftstore.types import Reason
 
 
-def why_held(node: Admission, request: Request) -> Answer | None:
+def why_held(runtime: Admission, request: Request) -> Answer | None:
     """Return the refusal for an operation that `takes` a session, or None to let the machine decide.
 
     For an existing session, the answer does not depend on whether the owner's lease has expired, because it may expire
     before the operation reaches the log. The operation also expects a version, so it affects only the record seen here.
     """
-    machine = node.machine
+    machine = runtime.machine
     if not ungated_nodes(machine):
         return None
     assert request.session_id is not None
     record = machine.sessions.get(request.session_id)
     if not _fits(request, record):
         return None  # The machine will reject it, unless this node is behind.
-    hold = hold_of(machine, node.node_id, record, node.core.cluster_clock.now_ms())
+    hold = hold_of(machine, runtime.node_id, record, runtime.core.cluster_clock.now_ms())
     return None if hold is None else Answer(True, hold.reason, record, detail=advice(hold), owner=hold.node_id)
 
 

@@ -66,8 +66,8 @@ class KeptValues:
 
     _file: ValueFile  # set by `begin`
 
-    def __init__(self, node: Admission, turns: SessionTurns) -> None:
-        self._node = node
+    def __init__(self, runtime: Admission, turns: SessionTurns) -> None:
+        self._runtime = runtime
         self._turns = turns
         self._waiting: dict[str, KeptValue] = {}
         self._fates: Counter[_Fate] = Counter()
@@ -80,7 +80,7 @@ class KeptValues:
         A node that has failed writes nothing, because its directory or its replica may be the cause.
         """
         self.cancel()
-        if not values or self._node.core.stopped is not None:
+        if not values or self._runtime.core.stopped is not None:
             return 0
         earlier = list(self._waiting.values())
         return max(0, await self._file.keep_last_values([*earlier, *values]) - len(earlier))
@@ -106,9 +106,9 @@ class KeptValues:
 
     async def wait_saved(self) -> None:
         """Return when no value is waiting. Raises Unavailable if that takes much longer than a lease."""
-        node = self._node
-        within_ms = lease_length_ms(node.machine.params) + node.config.timing.op_timeout_ms
-        if not await polling.becomes_true(node.core, lambda: not self._waiting, within_ms):
+        runtime = self._runtime
+        within_ms = lease_length_ms(runtime.machine.params) + runtime.config.timing.op_timeout_ms
+        if not await polling.becomes_true(runtime.core, lambda: not self._waiting, within_ms):
             raise Unavailable(Reason.OVERLOADED, _STILL_SAVING)
 
     async def _save_all(self) -> None:
@@ -116,7 +116,9 @@ class KeptValues:
         self._file.forget_last_values()
         saved, lost = self._fates[_Fate.SAVED], self._fates[_Fate.LOST]
         level, losses = (logging.WARNING, f", and lost {lost}") if lost else (logging.INFO, "")
-        log.log(level, "%s has saved %s from its last stop%s", self._node.node_id, counted(saved, "last value"), losses)
+        log.log(
+            level, "%s has saved %s from its last stop%s", self._runtime.node_id, counted(saved, "last value"), losses
+        )
 
     async def _settle(self, kept: KeptValue) -> bool:
         while (fate := await self._try_to_save(kept)) is None:  # noqa: ASYNC110 - Many things can end this wait.
@@ -135,10 +137,10 @@ class KeptValues:
 
         Each fate means that the version has moved on, or that nothing was proposed. So no attempt can commit later.
         """
-        node = self._node
-        if not node.core.replica.is_joined or why_not_taken(node.core):  # The replica may be out of date.
+        runtime = self._runtime
+        if not runtime.core.replica.is_joined or why_not_taken(runtime.core):  # The replica may be out of date.
             return None
-        machine, now_ms = node.machine, node.core.cluster_clock.now_ms()
+        machine, now_ms = runtime.machine, runtime.core.cluster_clock.now_ms()
         record = machine.sessions.get(kept.session_id)
         if record is None or record.created_at_ms != kept.created_at_ms or standing(machine, record, machine.clock_ms):
             return _Fate.NEEDLESS
@@ -146,17 +148,17 @@ class KeptValues:
             return _Fate.SAVED
         if not self._is_unchanged(record, kept):
             return _Fate.LOST
-        is_too_early = record.state == FROZEN or succession(machine.nodes[node.node_id], record, now_ms)
+        is_too_early = record.state == FROZEN or succession(machine.nodes[runtime.node_id], record, now_ms)
         if is_too_early or standing(machine, record, now_ms):  # A refusal would only clutter the audit trail.
             return None
-        request = node.requests.make(ops.set_value, (kept.session_id, record.state_version, kept.value))
+        request = runtime.requests.make(ops.set_value, (kept.session_id, record.state_version, kept.value))
         request.is_upkeep = request.is_own_version = True
         try:
-            await node.execute(request)
+            await runtime.execute(request)
         except Rejected, Unavailable, OutcomeUnknown:  # The next attempt finds the cause in the record or the node.
             return None
         return _Fate.SAVED
 
     def _is_unchanged(self, record: SessionRecord, kept: KeptValue) -> bool:
-        is_still_here = (record.owner, record.epoch) == (self._node.node_id, kept.epoch)
+        is_still_here = (record.owner, record.epoch) == (self._runtime.node_id, kept.epoch)
         return is_still_here and record.owner_inc == kept.incarnation and digest_of(record.value) in kept.replaces

@@ -33,9 +33,9 @@ UNDECIDED_AGAIN_S = 0.05  # how often to recheck a session that the node was giv
 class Comeback:
     """Reports the sessions that are still here after each gap in the lease. Only the node's event loop uses it."""
 
-    def __init__(self, node: Admission, server: Server, assigned: Callable[[SessionRecord], None]) -> None:
+    def __init__(self, runtime: Admission, server: Server, assigned: Callable[[SessionRecord], None]) -> None:
         """`assigned` reports a session that is waiting here without a binding."""
-        self._node = node
+        self._runtime = runtime
         self._server = server
         self._assigned = assigned
         self._gaps_seen: int | None = None  # None before the first lease
@@ -45,7 +45,7 @@ class Comeback:
 
     def tick(self) -> None:
         """Start reporting sessions if the lease is back. Call this after each entry, and periodically."""
-        core = self._node.core
+        core = self._runtime.core
         gaps = core.owned.fences + core.raft.snapshots_installed  # A snapshot can also hide a new binding.
         if gaps == self._gaps_seen or not self._may_act():
             return
@@ -62,7 +62,7 @@ class Comeback:
             self.tick()
         elif reason == TTL_EXPIRED and self._server.follows_gaps() and self._may_act():
             for session_id, _ in lost:  # A renewal may have arrived late.
-                if record := living(self._node, session_id, self._node.node_id):
+                if record := living(self._runtime, session_id, self._runtime.node_id):
                     self.reconsider(record)
 
     def reconsider(self, record: SessionRecord) -> None:
@@ -70,7 +70,7 @@ class Comeback:
 
         The decision waits while the node is giving the session up, because that may fail, and while it has no quorum.
         """
-        core = self._node.core
+        core = self._runtime.core
         if not core.lease.may_act or core.is_stopping:
             return  # The next lease starts over with all sessions.
         if not (core.raft.has_quorum and self._decide(record)):
@@ -84,7 +84,7 @@ class Comeback:
     def _reconsider_postponed(self) -> None:
         postponed, self._postponed = self._postponed, {}
         for session_id in postponed:
-            if record := living(self._node, session_id, self._node.node_id):
+            if record := living(self._runtime, session_id, self._runtime.node_id):
                 self.reconsider(record)
 
     def cancel(self) -> None:
@@ -108,11 +108,11 @@ class Comeback:
         self._late.pop(record.session_id, None)
 
     def _may_act(self) -> bool:
-        core = self._node.core
+        core = self._runtime.core
         return core.lease.may_act and core.raft.has_quorum and not core.is_stopping
 
     async def _decide_all(self) -> None:
-        async for record in living_sessions(self._node, self._node.node_id):
+        async for record in living_sessions(self._runtime, self._runtime.node_id):
             if not self._decide(record):
                 self._postpone(record.session_id)
 
@@ -121,11 +121,11 @@ class Comeback:
 
         Returns False if it is too early to decide.
         """
-        node = self._node
-        core = node.core
+        runtime = self._runtime
+        core = runtime.core
         if not core.lease.may_act or core.owned.is_giving_up(record.session_id):
             return False
-        if standing(node.machine, record, core.cluster_clock.now_ms()) is not None:
+        if standing(runtime.machine, record, core.cluster_clock.now_ms()) is not None:
             return True  # It has expired.
         if core.replica.waits_here(record):
             self._assigned(record)  # The program may have tried to resume it and failed.
@@ -135,6 +135,6 @@ class Comeback:
 
     def _is_left_bound(self, record: SessionRecord) -> bool:
         """Return whether this process bound the session for a low-level caller, but is not acting for it."""
-        is_ours = record.state == ATTACHED and record.owner_inc == self._node.incarnation
+        is_ours = record.state == ATTACHED and record.owner_inc == self._runtime.incarnation
         is_callers = is_ours and not self._server.is_hosts(record.session_id)
-        return is_callers and not self.is_late(record) and record.session_id not in self._node.owned
+        return is_callers and not self.is_late(record) and record.session_id not in self._runtime.owned

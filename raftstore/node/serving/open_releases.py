@@ -91,8 +91,8 @@ class OpenRelease:
 class OpenReleases:
     """Those of one node. Only the node's event loop uses it."""
 
-    def __init__(self, node: Admission, server: Server) -> None:
-        self._node = node
+    def __init__(self, runtime: Admission, server: Server) -> None:
+        self._runtime = runtime
         self._server = server
         self._open: dict[str, OpenRelease] = {}
         self._keeping = TaskSet()
@@ -132,7 +132,7 @@ class OpenReleases:
         await self._wait(lambda: all(release.stage is Stage.QUEUED for release in self._open.values()))
 
     async def _wait(self, is_done: Callable[[], bool]) -> None:
-        core = self._node.core
+        core = self._runtime.core
         within_ms = OFFER_MAX_MS + core.config.timing.op_timeout_ms
         await polling.becomes_true(core, lambda: is_done() or not core.raft.sees_majority(), within_ms)
 
@@ -180,12 +180,12 @@ class OpenReleases:
 
         Raises Rejected if the session has changed in a way that the program's release may not have covered.
         """
-        node, session_id = self._node, release.session_id
+        runtime, session_id = self._runtime, release.session_id
         if self._version_of(session_id) != version:
             raise Rejected(Reason.VERSION_MISMATCH, detail="the session has changed during its release")
-        node.owned.begin_giving_up(session_id)  # until `_look`, whatever becomes of the caller's task
-        release.offer = Released(version, node.incarnation, self._server.lend_last_value(session_id))
-        release.offered_ns = node.clock.now_ns()
+        runtime.owned.begin_giving_up(session_id)  # until `_look`, whatever becomes of the caller's task
+        release.offer = Released(version, runtime.incarnation, self._server.lend_last_value(session_id))
+        release.offered_ns = runtime.clock.now_ns()
         release.stage = Stage.OFFERED
         self._respond(release)
 
@@ -202,7 +202,7 @@ class OpenReleases:
         """Send the offer to those that can use it. An asker that expects another value waits until that is saved."""
         offer = release.offer
         assert offer is not None
-        record = self._node.machine.sessions[release.session_id]
+        record = self._runtime.machine.sessions[release.session_id]
         value = (record.value or b"") if offer.last_value is None else offer.last_value
         for asker in release.askers.values():
             if not asker.has_release and asker.request.expected_value in (None, value):
@@ -215,9 +215,9 @@ class OpenReleases:
 
     def _set_timer(self, release: OpenRelease, expires_at_ms: int) -> None:
         """Nothing renews the session while it is offered, so half of its remaining TTL is a limit too."""
-        node = self._node
-        offered_ms = (node.clock.now_ns() - release.offered_ns) / 1_000_000
-        ttl_left_ms = expires_at_ms - node.core.cluster_clock.now_ms()
+        runtime = self._runtime
+        offered_ms = (runtime.clock.now_ns() - release.offered_ns) / 1_000_000
+        ttl_left_ms = expires_at_ms - runtime.core.cluster_clock.now_ms()
         wait_ms = min(OFFER_MS, OFFER_MAX_MS - offered_ms, ttl_left_ms / 2)
         if release.timer is not None:
             release.timer.cancel()
@@ -231,21 +231,21 @@ class OpenReleases:
 
     async def _keep(self, release: OpenRelease) -> None:
         """Propose `keep` until the version has moved on. That is safe at any time: either it wins, or a `take`."""
-        node, offer = self._node, release.offer
+        runtime, offer = self._runtime, release.offer
         assert offer is not None
         fields = (release.session_id, offer.version, offer.last_value)
-        while node.core.stopped is None and not self._look(release):
+        while runtime.core.stopped is None and not self._look(release):
             if self._can_keep(release.session_id):
                 request = Request(ops.keep, fields, asked_by=on_behalf_of(release.requester))
                 request.is_upkeep = True
                 with suppress(RaftstoreError):  # The next look shows whether it is still needed.
-                    await node.execute(request)
+                    await runtime.execute(request)
                     continue
             await asyncio.sleep(KEEP_AGAIN_S)
 
     def _can_keep(self, session_id: str) -> bool:
         """Return whether a `keep` could succeed. A refusal would only clutter the audit trail."""
-        core, machine = self._node.core, self._node.machine
+        core, machine = self._runtime.core, self._runtime.machine
         can_propose = core.lease.is_held if core.is_stopping else why_not_taken(core) is None
         return can_propose and standing(machine, machine.sessions[session_id], machine.clock_ms) is None
 
@@ -275,8 +275,8 @@ class OpenReleases:
             if not asker.has_release:
                 self._server.expect_retry(session_id)
                 asker.respond(Declined(Reason.VERSION_MISMATCH, "the session has a last value", has_released=True))
-        self._node.core.replica.end_giving_up(session_id)
+        self._runtime.core.replica.end_giving_up(session_id)
 
     def _version_of(self, session_id: str) -> int | None:
-        record = self._node.machine.sessions.get(session_id)
+        record = self._runtime.machine.sessions.get(session_id)
         return None if record is None else record.state_version

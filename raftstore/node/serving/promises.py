@@ -48,8 +48,8 @@ _MILLION = 1_000_000
 class Promises:
     """The promises of one process that may still be valid. For the node's event loop, unless noted otherwise."""
 
-    def __init__(self, node: Admission) -> None:
-        self._node = node
+    def __init__(self, runtime: Admission) -> None:
+        self._runtime = runtime
         # Ordered oldest first. An entry is removed at the latest when a promise is made more than PROMISE_MAX_MS after
         # it.
         self._until_ns: OrderedDict[str, int] = OrderedDict()
@@ -62,7 +62,7 @@ class Promises:
 
         A caller that wants to serve a handle's session is told that it has lost it. A monitor asks for no time.
         """
-        owned_epoch = self._node.owned.epoch(session_id) if self._node.is_open else None
+        owned_epoch = self._runtime.owned.epoch(session_id) if self._runtime.is_open else None
         owns = owned_epoch is not None and epoch in (None, owned_epoch)
         if for_ms and (session_id in self._withheld or self.has_handle(session_id)):
             owns = False
@@ -71,15 +71,15 @@ class Promises:
 
     def _keep_ms(self, session_id: str, for_ms: int) -> int:
         """Record a promise, and return how long a caller may rely on it."""
-        node = self._node
-        now_ns = node.clock.now_ns()
-        until_ns = min(now_ns + for_ms * _NS_PER_MS, node.owned.ends_ns(session_id))
+        runtime = self._runtime
+        now_ns = runtime.clock.now_ns()
+        until_ns = min(now_ns + for_ms * _NS_PER_MS, runtime.owned.ends_ns(session_id))
         if until_ns <= now_ns:
             return 0
         self._forget_ended(now_ns)
         self._until_ns[session_id] = max(until_ns, self._until_ns.get(session_id, 0))
         self._until_ns.move_to_end(session_id)
-        drift_ppm = int(node.machine.params["max_clock_drift_ppm"])
+        drift_ppm = int(runtime.machine.params["max_clock_drift_ppm"])
         return (until_ns - now_ns) * (_MILLION - drift_ppm) // _MILLION // _NS_PER_MS
 
     def would_break(self, request: Request) -> bool:
@@ -87,12 +87,12 @@ class Promises:
 
         An operation that the cluster will reject anyway gives nothing away, and its caller should get the real reason.
         """
-        node = self._node
-        return node.clock.now_ns() < self._earliest_ns(request) and not node.core.replica.will_refuse(request)
+        runtime = self._runtime
+        return runtime.clock.now_ns() < self._earliest_ns(request) and not runtime.core.replica.will_refuse(request)
 
     def is_running(self, session_id: str) -> bool:
         """Return whether a promise for this session has not expired yet."""
-        return session_id in self._until_ns and self._node.clock.now_ns() < self._until_ns[session_id]
+        return session_id in self._until_ns and self._runtime.clock.now_ns() < self._until_ns[session_id]
 
     @contextmanager
     def withheld(self, session_id: str) -> Iterator[None]:
@@ -122,7 +122,7 @@ class Promises:
         return self._until_ns.get(request.session_id, 0)
 
     async def _sleep_until(self, until_ns: int) -> None:
-        while (left_ns := until_ns - self._node.clock.now_ns()) > 0:  # noqa: ASYNC110 - the loop's timers may be early
+        while (left_ns := until_ns - self._runtime.clock.now_ns()) > 0:  # noqa: ASYNC110 - the loop's timers may be early
             await asyncio.sleep(left_ns / 1e9)
 
     def _forget_ended(self, now_ns: int) -> None:

@@ -57,8 +57,8 @@ Propose = Callable[[Request], Awaitable[Answer]]
 class Release:
     """One release in progress, with the writes that its operation must account for."""
 
-    def __init__(self, node: Admission, session_id: str, follows_any_write: bool) -> None:
-        self.node = node
+    def __init__(self, runtime: Admission, session_id: str, follows_any_write: bool) -> None:
+        self.runtime = runtime
         self.session_id = session_id
         self.follows_any_write = follows_any_write
         self.is_running = True
@@ -68,7 +68,7 @@ class Release:
         """Wait for the writes, and return the version that they advanced the session to from `version`."""
         if self.writes:
             with suppress(TimeoutError):
-                async with asyncio.timeout(self.node.config.timing.op_timeout_ms / 1_000):
+                async with asyncio.timeout(self.runtime.config.timing.op_timeout_ms / 1_000):
                     await self._wait_for_answers()
         for write in self.writes:
             answer = write.answer
@@ -88,17 +88,19 @@ class Release:
 _current: ContextVar[Release | None] = ContextVar("release", default=None)  # set inside `on_release`
 
 
-def is_inside_release(node: Admission, session_id: str | None) -> bool:
+def is_inside_release(runtime: Admission, session_id: str | None) -> bool:
     """Return whether the caller is an `on_release` callback for this session. Any thread may call this."""
     release = _current.get()
-    return release is not None and release.is_running and release.node is node and release.session_id == session_id
+    return (
+        release is not None and release.is_running and release.runtime is runtime and release.session_id == session_id
+    )
 
 
 class Releases:
     """Tracks releases that are in progress or have failed. Only the node's event loop uses it."""
 
-    def __init__(self, node: Admission, server: Server, promises: Promises, open_releases: OpenReleases) -> None:
-        self._node = node
+    def __init__(self, runtime: Admission, server: Server, promises: Promises, open_releases: OpenReleases) -> None:
+        self._runtime = runtime
         self._server = server
         self._promises = promises
         self._open_releases = open_releases
@@ -128,7 +130,7 @@ class Releases:
 
     def unreleased(self) -> list[UnreleasedSession]:
         """Return the sessions that stay here because the application could not release them, for the node's status."""
-        owned = self._node.core.owned
+        owned = self._runtime.core.owned
         is_unreleased = self._server.is_unreleased
         self._problems = {one: why for one, why in self._problems.items() if one in owned or is_unreleased(one)}
         return [{"session_id": session_id, "problem": why} for session_id, why in self._problems.items()]
@@ -155,33 +157,35 @@ class Releases:
             try:
                 async with timeout, lock:
                     if not await self._open_releases.wait_until_decided(session_id):
-                        raise why_not_taken(self._node.core, request) or TimeoutError
+                        raise why_not_taken(self._runtime.core, request) or TimeoutError
                     return await self._give_up(session_id, request, propose, partial(_stop, timeout))
             except TimeoutError:
-                self._node.count_refusal(Reason.NOT_RELEASED)
-                detail = f"{self._node.node_id} keeps the session, because it is still being released for another call"
+                self._runtime.count_refusal(Reason.NOT_RELEASED)
+                detail = (
+                    f"{self._runtime.node_id} keeps the session, because it is still being released for another call"
+                )
                 raise Unavailable(Reason.NOT_RELEASED, detail) from None
 
     async def _give_up(
         self, session_id: str, request: Request, propose: Propose | None, stop_timer: Callable[[], None]
     ) -> Answer:
-        node = self._node
-        if refusal := why_not_taken(node.core, request):
-            node.count_refusal(refusal.reason)
+        runtime = self._runtime
+        if refusal := why_not_taken(runtime.core, request):
+            runtime.count_refusal(refusal.reason)
             raise refusal
         self.check_still_wanted(request)
         is_hand_over = request.op is ops.release
-        if node.core.replica.will_refuse(request):
+        if runtime.core.replica.will_refuse(request):
             stop_timer()
             if is_hand_over:
                 raise Rejected(Reason.VERSION_MISMATCH, detail="the session has changed, or the request is late")
-            return await node.execute(request)  # The session stays, so the application need not notice.
+            return await runtime.execute(request)  # The session stays, so the application need not notice.
         if is_hand_over:
             self._open_releases.begin_releasing(session_id)
         reason = MOVED if request.op is ops.freeze else request.field("reason")
         reason = self._server.why_lapsed(session_id) or reason
         is_patient = request.op is ops.freeze and request.field("reason") == "DRAIN"
-        node.core.owned.begin_release(session_id, reason)
+        runtime.core.owned.begin_release(session_id, reason)
         try:
             with self._writes_noted(session_id, request.is_own_version) as release:
                 self._server.end(session_id, reason)
@@ -190,9 +194,9 @@ class Releases:
                 await self._promises.wait_for(request)
                 version = await release.version_after_writes(request.field("expected_version"))
             request.fields = (session_id, version, *request.fields[2:])
-            return await (propose or node.execute)(request)
+            return await (propose or runtime.execute)(request)
         finally:
-            node.core.replica.end_giving_up(session_id)
+            runtime.core.replica.end_giving_up(session_id)
 
     @contextmanager
     def give_up_at_once(self, session_ids: Iterable[str]) -> Iterator[list[str]]:
@@ -200,8 +204,8 @@ class Releases:
 
         The block proposes their operation. All other sessions need `give_up`.
         """
-        node = self._node
-        owned = node.core.owned
+        runtime = self._runtime
+        owned = runtime.core.owned
         candidates = () if self._server.needs_release() else session_ids
         ready = [one for one in candidates if not owned.is_giving_up(one) and not self._promises.is_running(one)]
         for session_id in ready:
@@ -210,11 +214,11 @@ class Releases:
             yield ready
         finally:
             for session_id in ready:
-                node.core.replica.end_giving_up(session_id)
+                runtime.core.replica.end_giving_up(session_id)
 
     @contextmanager
     def _writes_noted(self, session_id: str, follows_any_write: bool) -> Iterator[Release]:
-        release = self._running[session_id] = Release(self._node, session_id, follows_any_write)
+        release = self._running[session_id] = Release(self._runtime, session_id, follows_any_write)
         token = _current.set(release)
         try:
             yield release
@@ -246,22 +250,22 @@ class Releases:
         except Exception as problem:
             raise self.failure(session_id, problem) from None
         if is_notified:  # Otherwise `on_fenced` reports the loss, unless the cluster rejects the operation.
-            self._node.core.owned.end_release(session_id)
+            self._runtime.core.owned.end_release(session_id)
             self.forget_problem(session_id)
         return is_notified
 
     def failure(self, session_id: str, problem: Exception) -> Unavailable:
         """Record that the application could not release the session, and return the error for the requester."""
-        node = self._node
+        runtime = self._runtime
         why = self.note_problem(session_id, problem)
-        node.count_refusal(Reason.NOT_RELEASED)
+        runtime.count_refusal(Reason.NOT_RELEASED)
         cause = why if isinstance(problem, LastValueNotSavedError) else f"your program has not released it: {why}"
-        detail = f"{node.node_id} keeps the session, because {cause}"
+        detail = f"{runtime.node_id} keeps the session, because {cause}"
         return Unavailable(Reason.NOT_RELEASED, detail)
 
     def note_problem(self, session_id: str, problem: Exception) -> str:
         """Show a failed release in the log and in the status, and return its description."""
-        node = self._node
+        runtime = self._runtime
         why, raised = f"on_release: {problem!r}", None
         if isinstance(problem, TimeoutError):
             why = f"on_release did not finish within {dispatch.RELEASE_MAX_S:g} s"
@@ -271,8 +275,8 @@ class Releases:
             why = f"on_release cannot run: {problem}"
         elif not self._server.logs_own_failures():
             raised = problem
-        if not (isinstance(problem, LastValueNotSavedError) and node.core.is_stopping):  # The stop logs that loss.
-            log.warning("%s keeps session %s, because %s", node.node_id, session_id, why, exc_info=raised)
+        if not (isinstance(problem, LastValueNotSavedError) and runtime.core.is_stopping):  # The stop logs that loss.
+            log.warning("%s keeps session %s, because %s", runtime.node_id, session_id, why, exc_info=raised)
         self._problems[session_id] = why
         if len(self._problems) > UNRELEASED_SHOWN_MAX:
             del self._problems[next(iter(self._problems))]
@@ -288,7 +292,7 @@ class Releases:
 
     async def release_for_good(self, session_id: str) -> None:
         """Have the application release a session, because the node is stopping. Raises Unavailable if it does not."""
-        owned = self._node.core.owned
+        owned = self._runtime.core.owned
         async with self._lock(session_id):
             await self._open_releases.wait_until_decided(session_id)
             if self._was_handed_over(session_id):
@@ -304,9 +308,9 @@ class Releases:
 
     def _was_handed_over(self, session_id: str) -> bool:
         """Return whether the session has left, and the application knows. `on_fenced` reports any other loss."""
-        node = self._node
-        is_here = living(node, session_id, node.node_id) is not None
-        is_carried = node.core.owned.carried_epoch(session_id) is not None
+        runtime = self._runtime
+        is_here = living(runtime, session_id, runtime.node_id) is not None
+        is_carried = runtime.core.owned.carried_epoch(session_id) is not None
         return not (is_here or is_carried or self._server.must_release(session_id))
 
 

@@ -142,8 +142,8 @@ class Server:
 class CallbackServer(Server):
     """A program with `on_assigned` or `on_release`."""
 
-    def __init__(self, node: Admission, dispatcher: Dispatcher) -> None:
-        self._node = node
+    def __init__(self, runtime: Admission, dispatcher: Dispatcher) -> None:
+        self._runtime = runtime
         self._dispatcher = dispatcher
         self._pacer = ReleasePacer(dispatcher)
         self._window = ReleaseWindow(dispatcher.clock, lambda: run_one_by_one(dispatcher, dispatcher.on_release))
@@ -164,10 +164,10 @@ class CallbackServer(Server):
     async def release(self, session_id: str, *, is_patient: bool, lends: bool = False) -> bool:
         if not self._dispatcher.on_release:
             return False
-        record = self._node.machine.sessions.get(session_id)
+        record = self._runtime.machine.sessions.get(session_id)
         session = None if record is None else to_session(record)
         is_admitted = session_id in self._window
-        occasion = Occasion.STOP if is_admitted and is_patient and self._node.core.is_stopping else Occasion.OTHER
+        occasion = Occasion.STOP if is_admitted and is_patient and self._runtime.core.is_stopping else Occasion.OTHER
         with self._window.measuring(session_id):
             await self._dispatcher.release(session, is_patient=is_patient, occasion=occasion)
         return True
@@ -194,11 +194,11 @@ class RebindingServer(CallbackServer):
 class Servers(Server):
     """All servers of one node, as one. `handles` is the server of its `SessionHost` or its workers."""
 
-    def __init__(self, node: Admission, dispatcher: Dispatcher) -> None:
+    def __init__(self, runtime: Admission, dispatcher: Dispatcher) -> None:
         self.kind: Kind = "callbacks"
         self.handles = Server()
-        self._callbacks = CallbackServer(node, dispatcher)
-        self._rebinding = RebindingServer(node, dispatcher)
+        self._callbacks = CallbackServer(runtime, dispatcher)
+        self._rebinding = RebindingServer(runtime, dispatcher)
 
     def admit(self, kind: Kind) -> None:
         """Let a host, a worker or a gateway serve from now on. Raises InvalidArgument if another kind already does."""

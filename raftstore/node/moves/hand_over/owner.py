@@ -46,9 +46,9 @@ _INTERRUPTED = Declined(Reason.NODE_STOPPING, "the owner has stopped during the 
 class HandOvers:
     """Answers the other nodes' requests for this node's sessions. Only the node's event loop uses it."""
 
-    def __init__(self, node: ServingNode) -> None:
-        self._node = node
-        self._open_releases = node.open_releases
+    def __init__(self, runtime: ServingNode) -> None:
+        self._runtime = runtime
+        self._open_releases = runtime.open_releases
         self._tasks = TaskSet()
 
     def on_request(self, to: str, asked: HandOverRequest, send: Respond) -> None:
@@ -57,7 +57,7 @@ class HandOvers:
         release = self._open_releases.get(asked.session_id) if asked.wants_release else None
         if asked.is_repeat:
             self._open_releases.repeat(asker)
-        elif refusal := _why_kept(self._node, asker) or self._why_no_room(release, asked):
+        elif refusal := _why_kept(self._runtime, asker) or self._why_no_room(release, asked):
             asker.respond(refusal)
         elif release is not None:
             self._open_releases.join(release, asker)
@@ -67,13 +67,13 @@ class HandOvers:
             self._tasks.add(asyncio.create_task(self._migrate(asker)))
 
     def _respond(self, send: Respond, response: HandOverResponse) -> None:
-        self._node.core.run_and_send_soon(partial(send, response))
+        self._runtime.core.run_and_send_soon(partial(send, response))
 
     def _why_no_room(self, release: OpenRelease | None, asked: HandOverRequest) -> Declined | None:
         if release is not None:
             return _why_not_shared(release, asked)
         if max(len(self._tasks), len(self._open_releases)) >= HAND_OVERS_MAX:
-            return Declined(Reason.OVERLOADED, f"{self._node.node_id} is handing over too many sessions")
+            return Declined(Reason.OVERLOADED, f"{self._runtime.node_id} is handing over too many sessions")
         return None
 
     async def _release(self, release: OpenRelease, asked: HandOverRequest) -> None:
@@ -86,33 +86,35 @@ class HandOvers:
 
     async def _migrate(self, asker: Asker) -> None:
         async def migrate() -> HandOverResponse:
-            return _why_kept(self._node, asker) or await migrate_on_request(self._node, asker.node_id, asker.request)
+            return _why_kept(self._runtime, asker) or await migrate_on_request(
+                self._runtime, asker.node_id, asker.request
+            )
 
         asker.respond(await self._when_admitted(asker.request, migrate))
 
     async def _when_admitted[T](self, asked: HandOverRequest, work: Callable[[], Awaitable[T]]) -> T | Declined:
         """Do the work once the application has room for it, and in the session's turn."""
-        node, session_id = self._node, asked.session_id
-        async with node.server.room_to_release(session_id, _time_for_release_s(node, asked)) as has_room:
+        runtime, session_id = self._runtime, asked.session_id
+        async with runtime.server.room_to_release(session_id, _time_for_release_s(runtime, asked)) as has_room:
             if not has_room:
-                detail = f"{node.node_id} is still serving the session, because its on_release is busy with others"
+                detail = f"{runtime.node_id} is still serving the session, because its on_release is busy with others"
                 return Declined(Reason.OVERLOADED, detail, HAND_OVER_AGAIN_MS)
-            if node.turns.take_if_free(session_id):
+            if runtime.turns.take_if_free(session_id):
                 try:
                     return await work()
                 finally:
-                    node.turns.give_back(session_id)
+                    runtime.turns.give_back(session_id)
             try:
-                async with node.turns.take(session_id, HAND_OVER_TURN_MAX_S, asked.nonce):
+                async with runtime.turns.take(session_id, HAND_OVER_TURN_MAX_S, asked.nonce):
                     return await work()
             except TimeoutError:
-                return Declined(Reason.SESSION_FROZEN, f"{node.node_id} is currently binding or moving the session")
+                return Declined(Reason.SESSION_FROZEN, f"{runtime.node_id} is currently binding or moving the session")
 
     async def _release_in_turn(self, release: OpenRelease) -> Declined | None:
         """Release the session for those askers that may still have it, and offer it to them."""
-        node = self._node
+        runtime = self._runtime
         for asker in list(release.askers.values()):
-            if refusal := _why_kept(node, asker):
+            if refusal := _why_kept(runtime, asker):
                 del release.askers[asker.node_id]
                 asker.respond(refusal)
         if not release.askers:
@@ -120,12 +122,12 @@ class HandOvers:
         requests = [asker.request for asker in release.askers.values()]
         if all(asked.end_reason for asked in requests):
             release.end_reason = requests[0].end_reason
-        version = node.machine.sessions[release.session_id].state_version
+        version = runtime.machine.sessions[release.session_id].state_version
         request = Request(ops.release, (release.session_id, version, release.end_reason or MOVED))
         request.deadline_ms = max(asked.deadline_ms or 0 for asked in requests) or None
         request.is_own_version = request.passes_stop = True
         try:
-            await node.give_up(request, partial(self._offer, release))
+            await runtime.give_up(request, partial(self._offer, release))
         except (Rejected, Unavailable) as problem:
             return _refusal_after(problem, release)
         return None
@@ -136,31 +138,31 @@ class HandOvers:
         return Answer(True, None)
 
 
-def _time_for_release_s(node: ServingNode, asked: HandOverRequest) -> float:
+def _time_for_release_s(runtime: ServingNode, asked: HandOverRequest) -> float:
     """Return how soon the release must have ended, so that the new binding still fits into the call."""
     if asked.deadline_ms is None:
         return dispatch.RELEASE_MAX_S
-    left_s = (asked.deadline_ms - node.core.cluster_clock.now_ms()) / 1_000
+    left_s = (asked.deadline_ms - runtime.core.cluster_clock.now_ms()) / 1_000
     return left_s - min(left_s / 4, MOVE_RESERVE_S)
 
 
-def _why_kept(node: ServingNode, asker: Asker) -> Declined | None:
+def _why_kept(runtime: ServingNode, asker: Asker) -> Declined | None:
     """Return why this node keeps the session without disturbing its client, or None."""
-    asked, me, now_ms = asker.request, node.node_id, node.core.cluster_clock.now_ms()
-    unclaimed = unclaimed_session(node, asked.session_id)
-    record = unclaimed or usable(node, asked.session_id)
+    asked, me, now_ms = asker.request, runtime.node_id, runtime.core.cluster_clock.now_ms()
+    unclaimed = unclaimed_session(runtime, asked.session_id)
+    record = unclaimed or usable(runtime, asked.session_id)
     if record is None or asked.epoch not in (None, record.epoch) or asked.owned_since not in (None, record.owned_since):
         return Declined(Reason.SESSION_FROZEN, f"{me} does not have the session, or is moving it")
     if stale := why_stale(record, asked.nonce, asked.token):
         return Declined(stale, TOKENS_EXHAUSTED if stale is Reason.TOKENS_EXHAUSTED else "")
     is_proven = asked.is_certain or (asked.nonce, asked.token, asked.spent_proofs) != (None, None, None)
-    if not is_proven and not unclaimed and (stays_ms := node.core.stays_ms(record)):
+    if not is_proven and not unclaimed and (stays_ms := runtime.core.stays_ms(record)):
         return Declined(Reason.OWNERSHIP_CONFLICT, f"the session has just moved to {me}", stays_ms)
-    if asked.end_reason is None and not node.is_node_live(asker.node_id):
+    if asked.end_reason is None and not runtime.is_node_live(asker.node_id):
         return Declined(Reason.NODE_NOT_LIVE, f"{asker.node_id} is not accepting sessions", HAND_OVER_AGAIN_MS)
     if asked.deadline_ms is not None and asked.deadline_ms < now_ms:
         return Declined(Reason.REQUEST_EXPIRED, f"the request reached {me} late", HAND_OVER_AGAIN_MS)
-    if (own := node.machine.nodes.get(me)) is not None and succession(own, record, now_ms):
+    if (own := runtime.machine.nodes.get(me)) is not None and succession(own, record, now_ms):
         return Declined(Reason.OWNER_STILL_LIVE, f"the previous process of {me} may still serve the session")
     return _why_outdated(record, asked)
 
