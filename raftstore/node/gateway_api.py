@@ -123,7 +123,7 @@ class GatewayApi:
         # Two would share the gate, and one could open it while the other is stopping.
         if not gateway.may_announce_leave:
             raise InvalidArgument("node", "already has a gateway; use one gateway for all clients")
-        self._runtime.server.admit("gateway")
+        self._runtime.application.admit("gateway")
         gateway.may_announce_leave = False
         gateway.status = status
         gateway.why_not_serving = why_not_serving

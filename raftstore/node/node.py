@@ -38,8 +38,8 @@ from raftstore.node.environment import PRODUCTION, Environment
 from raftstore.node.handles.ending import end_session
 from raftstore.node.health_port import HealthPort
 from raftstore.node.moves.attach import Attachment, AttachOptions, is_login_on_low_disk
-from raftstore.node.moves.caller import Caller
 from raftstore.node.moves.migration import migrate
+from raftstore.node.moves.node_api import NodeApi
 from raftstore.node.moves.successors import placement_of, successors
 from raftstore.node.requests.scans import get_session, peek_session
 from raftstore.node.runtime import Runtime
@@ -79,7 +79,7 @@ ASKED_BY = ops.Word("asked_by")
 STOPPED_BEFORE_ANSWER = Answer(False, Reason.NODE_STOPPING)  # what a caller gets if the node's loop ends first
 
 
-class Node(Caller):
+class Node(NodeApi):
     """One node of the cluster, running inside your program. For example::
 
         async with Node(ClusterConfig.load("cluster.conf"), "vpn-1") as node:
@@ -337,7 +337,7 @@ class Node(Caller):
             timeout = self.config.timing.op_timeout_ms if timeout_ms is None else timeout_ms
             caller = self._for_upkeep() if is_login_on_low_disk(runtime.core, runtime.gateway) else self
             return Attachment(caller, session_id, Binding(*binding), nonce, AttachOptions(*options)).run(timeout)
-        if request.gives_up and (runtime.server.needs_release() or request.asked_by):
+        if request.gives_up and (runtime.application.needs_release() or request.asked_by):
             return self._give_up(runtime, request)  # The program must be notified.
         if request.gives_up and runtime.promises.would_break(request):
             return self._give_up(runtime, request)

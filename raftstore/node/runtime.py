@@ -27,8 +27,8 @@ from raftstore.node import shutdown
 from raftstore.node.disk.first_start import begin_if_marked
 from raftstore.node.disk.persistence import POLLS_PER_S, Persistence
 from raftstore.node.environment import Environment
+from raftstore.node.handles.application import HandleApplication
 from raftstore.node.handles.registry import Bindings
-from raftstore.node.handles.server import HandleServer
 from raftstore.node.moves.drain import Drain, StickyDrain
 from raftstore.node.moves.hand_over.owner import HandOvers
 from raftstore.node.moves.takeover import Takeovers
@@ -66,7 +66,7 @@ class Runtime(ServingNode):
         self._insecure = insecure
         self._level_hold = read_hold(os.environ)
         self.bindings = Bindings(self)
-        self.server.handles = HandleServer(self.bindings)
+        self.application.handles = HandleApplication(self.bindings)
         self.promises.has_handle = self.bindings.index.live.__contains__
         self.promises.is_unreleased = self.bindings.unreleased.must_release
         self.hand_overs = HandOvers(self)

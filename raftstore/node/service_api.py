@@ -27,14 +27,14 @@ def count_sessions(node: Node) -> SessionCounts:
 
 def resume_arrivals_with(node: Node, resume: Callable[[Session], None]) -> None:
     """Pass the sessions that arrive at a node without a gateway to `resume`, unless a worker asks for them."""
-    server = node._runtime.server
+    application = node._runtime.application
 
     def resume_unless_taken(session: Session) -> None:
-        if not server.handles.takes_arrivals():
+        if not application.handles.takes_arrivals():
             resume(session)
 
     node.on_assigned(resume_unless_taken)
-    server.leave_gaps_to_the_program()
+    application.leave_gaps_to_the_program()
 
 
 def set_release_timeout(node: Node, timeout_ms: int | None) -> None:

@@ -159,10 +159,10 @@ class LastReleases:
         If not, the node does not announce that it has left, and `on_fenced` reports the remaining sessions.
         """
         runtime = self._runtime
-        if not runtime.server.has_release_callback():
+        if not runtime.application.has_release_callback():
             return True
         # A stopping gateway relies on its closed gate instead of a release, and serves nobody.
-        runtime.core.is_still_serving = runtime.server.kind != "gateway"
+        runtime.core.is_still_serving = runtime.application.kind != "gateway"
         try:
             async with asyncio.timeout(self._timeout_s):
                 return await self._release_all()
@@ -177,7 +177,7 @@ class LastReleases:
         runtime = self._runtime
         # The node may have briefly lost its lease and not be acting for all of them, while the data path keeps running.
         async for record in living_sessions(runtime, runtime.node_id):
-            if record.state == ATTACHED or runtime.server.must_release(record.session_id):
+            if record.state == ATTACHED or runtime.application.must_release(record.session_id):
                 self._unfinished.add(record.session_id)
         self._unfinished.update(runtime.releases.in_progress())
         # In-flight bindings may have been committed in the meantime, so repeat until none is left.
@@ -193,7 +193,7 @@ class LastReleases:
         """Give each worker its own tasks, so that one that hangs holds up no other."""
         by_holder: defaultdict[object, list[str]] = defaultdict(list)
         for session_id in sorted(self._unfinished):
-            by_holder[self._runtime.server.holder_of(session_id)].append(session_id)
+            by_holder[self._runtime.application.holder_of(session_id)].append(session_id)
         at_once = scans.SESSIONS_AT_ONCE
         share = max(1, at_once // 4, at_once // len(by_holder))
         async with asyncio.TaskGroup() as group:
@@ -204,7 +204,7 @@ class LastReleases:
         """Release one session. Returns whether it is worth trying the next."""
         runtime = self._runtime
         await asyncio.sleep(0)  # A session without a handle needs no waiting, and there may be very many.
-        async with runtime.server.room_to_release(session_id) as has_room:
+        async with runtime.application.room_to_release(session_id) as has_room:
             if not has_room:
                 self.has_given_up = True
                 return False
@@ -214,7 +214,7 @@ class LastReleases:
             except Unavailable:
                 took_s = (runtime.clock.now_ns() - begun_ns) / _NS_PER_S
                 has_hung = took_s >= HUNG_SHARE * dispatch.RELEASE_MAX_S
-                has_hung &= not runtime.server.has_unsaved_value(
+                has_hung &= not runtime.application.has_unsaved_value(
                     session_id
                 )  # That was the cluster, and not the program.
                 self.has_given_up |= has_hung
@@ -230,7 +230,7 @@ class LastReleases:
             try:
                 return await runtime.releases.release_for_good(session_id)
             except Unavailable:
-                if not (runtime.server.has_unsaved_value(session_id) and runtime.saves_while_stopping()):
+                if not (runtime.application.has_unsaved_value(session_id) and runtime.saves_while_stopping()):
                     raise
             await asyncio.sleep(SAVE_AGAIN_S)
 

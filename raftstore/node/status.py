@@ -65,7 +65,7 @@ def _why_unready(runtime: Runtime) -> Unavailable | None:
     core = runtime.core
     refusal = core.why_refused()
     is_of_disk = refusal is not None and refusal.reason is Reason.OVERLOADED and not core.proposals.is_full
-    return None if is_of_disk and runtime.server.kind == "gateway" else refusal
+    return None if is_of_disk and runtime.application.kind == "gateway" else refusal
 
 
 def node_status(runtime: Runtime, why_not_serving: str | None, group_problem: str | None) -> Status:

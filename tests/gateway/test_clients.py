@@ -337,7 +337,7 @@ async def test_a_client_that_comes_back_from_a_lost_gateway_gets_a_handshake() -
         await serve([path], "alice")
         session = await path.node.get("alice")
         # Pretend that all of that happened between two polls.
-        path.node._runtime.server.assigned(session._replace(epoch=session.epoch + 2), taken_over=True)
+        path.node._runtime.application.assigned(session._replace(epoch=session.epoch + 2), taken_over=True)
         await until(lambda: len(path.calls) == 3 and carrier([path]))  # added, removed and added again
 
 

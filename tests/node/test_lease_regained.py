@@ -10,8 +10,8 @@ from raftstore import Binding, RaftstoreError, SessionState, local_cluster
 from raftstore.manage.status.causes import Condition
 from raftstore.manage.status.remarks import remarks
 from raftstore.manage.status.verdict import verdict
+from raftstore.node.serving.application import CallbackApplication
 from raftstore.node.serving.lease_regained import Comeback
-from raftstore.node.serving.server import CallbackServer
 from raftstore.system.clock import SystemClock
 from raftstore.testing.waiting import until
 from tests.support.node_parts import INCARNATION, ME, REQUESTS, ReplicaRig
@@ -169,8 +169,10 @@ def runtime_with_a_session(incarnation=INCARNATION):
         machine=rig.replica.machine,
         core=SimpleNamespace(lease=lease, raft=raft, is_stopping=False, **parts),
     )
-    server = CallbackServer(runtime, SimpleNamespace(clock=SystemClock(), on_assigned=True, assigned=named.extend))
-    return runtime, Comeback(runtime, server, named.append), named
+    application = CallbackApplication(
+        runtime, SimpleNamespace(clock=SystemClock(), on_assigned=True, assigned=named.extend)
+    )
+    return runtime, Comeback(runtime, application, named.append), named
 
 
 def comes_back(*, incarnation=INCARNATION, keeps_lease=True):

@@ -76,7 +76,7 @@ async def test_a_session_is_released_even_if_its_node_does_not_act_for_it() -> N
     """The node has lost its lease for a moment, and the data path continues."""
     async with serving(3) as (_, node, gateway):
         runtime = node._runtime
-        runtime.server.leave_gaps_to_the_program()  # as with a gateway, which rebinds its sessions on its own
+        runtime.application.leave_gaps_to_the_program()  # as with a gateway, which rebinds its sessions on its own
         node._bridge.call(runtime.owned.fence)
         await node.wait_ready(int(PATIENCE_S * 1_000))
         await node.migrate("s", expected_version=1, to="vpn-2")
@@ -183,7 +183,7 @@ async def test_a_node_that_stops_also_releases_what_it_has_just_lost() -> None:
     """Its event loop hung for a moment. The program may still be removing the session from its data path."""
     async with serving(3) as (_, node, gateway):
         runtime = node._runtime
-        runtime.server.leave_gaps_to_the_program()  # Otherwise the next lease may come before the stop.
+        runtime.application.leave_gaps_to_the_program()  # Otherwise the next lease may come before the stop.
         node._bridge.call(runtime.owned.fence)
         await node.stop()
         assert gateway.heard == [("release", "s"), ("released", "s")]

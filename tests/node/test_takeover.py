@@ -207,7 +207,7 @@ async def test_a_program_learns_of_a_session_before_it_learns_of_its_loss(monkey
     async with local_cluster(3, takeover="auto", timing=TIMING) as nodes:
         heard: list[str] = []
         for name in ("vpn-1", "vpn-2"):
-            nodes[name]._runtime.server.leave_gaps_to_the_program()  # It would lose the session again.
+            nodes[name]._runtime.application.leave_gaps_to_the_program()  # It would lose the session again.
             nodes[name].on_assigned(lambda session: heard.append("assigned"))
             nodes[name].on_fenced(lambda session_id, epoch, reason: heard.append("fenced"))
         await nodes["vpn-3"].create("s", binding=BINDING)

@@ -131,7 +131,7 @@ async def _all_come_back(self: Any) -> None:
 
 
 _RELEASE_LAST = """answer = await (propose or runtime.execute)(request)
-try: await self._server.release(session_id)
+try: await self._application.release(session_id)
 except Exception: pass
 return answer"""
 _ignores_gaps = attribute(lease.LeaseKeeper, "_report_gap", lambda _: lambda self, until_ns, reason: False)
@@ -163,7 +163,7 @@ NODE_MUTANTS: dict[str, Defect] = {
     "regained-without-a-callback": Defect(
         "A node resumes acting for a session after a gap without calling `on_assigned`.",
         "fenced",
-        edit(Comeback._decide, "self._server.accept([to_session(record)])", "pass"),
+        edit(Comeback._decide, "self._application.accept([to_session(record)])", "pass"),
     ),
     "released-after-the-freeze": Defect(
         "A gateway stops a session's traffic only after the cluster has frozen the session.",

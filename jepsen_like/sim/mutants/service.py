@@ -155,7 +155,7 @@ SERVICE_MUTANTS: dict[str, Defect] = {
         "A drain moves sessions in bulk, although the gateway has not released them.",
         "fenced or two_gateways",
         several(
-            edit(Drain._move_all, "not runtime.server.needs_release()", "True"),
+            edit(Drain._move_all, "not runtime.application.needs_release()", "True"),
             edit(
                 unwrap(Releases.give_up_at_once), "() if self._server.needs_release() else session_ids", "session_ids"
             ),

@@ -13,7 +13,7 @@
 | `timeouts.py` | Ends a call on time even if the node's loop does not run. |
 | `recent_connects.py` | When each client last connected, for reads that a worker has held. |
 | `ending.py` | Ends a session from any node. **Explains why no handle is live afterwards.** |
-| `server.py` | What the node asks of handles. |
+| `application.py` | What the node asks of handles. |
 | `registry.py` | Opens and ends the handles of a node. It holds the parts below. |
 | `entries.py`, `states.py` | What the node knows about each handle, and the table of the states in which it ends. |
 | `reconciler.py` | Decides about each session that is here without a handle. **Nothing else does.** |

@@ -36,9 +36,9 @@ from raftstore.host.slots import Rank, Slot
 from raftstore.node.handles.registry import Bindings
 from raftstore.node.handles.retry import PatientCall, QueueFor
 from raftstore.node.handles.timeouts import CallTime
-from raftstore.node.moves.caller import Caller
 from raftstore.node.moves.claim import Ask
 from raftstore.node.moves.hand_over.requester import lease_left_ms
+from raftstore.node.moves.node_api import NodeApi
 from raftstore.node.requests.ungated import advice
 from raftstore.node.serving.releases import is_inside_release
 from raftstore.ownership import ATTACHED, TERMINATED, SessionRecord, to_session
@@ -57,7 +57,7 @@ SWEEP_TIMEOUT_MS = 500  # for the empty sweep that makes the log pass a tombston
 
 
 async def end_session(
-    node: Caller,
+    node: NodeApi,
     bindings: Bindings,
     session_id: str,
     created_at_ms: int | None,
@@ -104,7 +104,7 @@ class End(PatientCall[bool]):
 
     def __init__(
         self,
-        node: Caller,
+        node: NodeApi,
         bindings: Bindings,
         queue_for: QueueFor,
         session_id: str,
@@ -267,7 +267,7 @@ class End(PatientCall[bool]):
     def _was_never_served(self, record: SessionRecord) -> bool:
         """Return whether the session has only come here to end. The program has not heard of it, so it is not asked."""
         is_fetched = record.epoch == self._fetched_epoch and record.state != ATTACHED
-        return is_fetched and not self._runtime.server.must_release(self._session_id)
+        return is_fetched and not self._runtime.application.must_release(self._session_id)
 
     async def _release_and_commit(self, record: SessionRecord) -> None:
         previous = self._bindings.index.live.get(self._session_id)

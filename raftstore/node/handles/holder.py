@@ -32,7 +32,7 @@ from raftstore.node.handles.reconnect import Reconnect
 from raftstore.node.handles.registry import Bindings
 from raftstore.node.handles.timeouts import CallTime
 from raftstore.node.handles.writes import is_transient
-from raftstore.node.moves.caller import Caller
+from raftstore.node.moves.node_api import NodeApi
 from raftstore.node.requests.scans import peek_session
 from raftstore.protocol import ops
 from raftstore.protocol.prefixes import check_page
@@ -56,7 +56,7 @@ class HandleHolder(ABC):
 
     is_remote = False  # whether its handles are served by another process
 
-    def __init__(self, node: Caller, bindings: Bindings, ttl_ms: int | None, keep_alive: bool | None) -> None:
+    def __init__(self, node: NodeApi, bindings: Bindings, ttl_ms: int | None, keep_alive: bool | None) -> None:
         TTL_MS.validate(ttl_ms)
         KEEP_ALIVE.validate(keep_alive)
         self.node = node

@@ -349,7 +349,7 @@ class Review:
         if not self._origins.is_callers(session_id) or session_id in runtime.owned:
             return False
         is_undecided = runtime.owned.is_giving_up(session_id) or runtime.comeback.is_late(record)
-        return not is_undecided and not runtime.server.follows_gaps()
+        return not is_undecided and not runtime.application.follows_gaps()
 
     def _take(self, step: Step, record: SessionRecord, note: _Note) -> None:
         session_id = record.session_id

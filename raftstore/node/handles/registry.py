@@ -24,7 +24,7 @@ from raftstore.node.handles.release import Release, Unreleased
 from raftstore.node.handles.statistics import HostStatistics
 from raftstore.node.handles.ttl import Expiries, KeepAlive
 from raftstore.node.handles.writes import HandleWrites, is_same_binding
-from raftstore.node.moves.caller import Caller
+from raftstore.node.moves.node_api import NodeApi
 from raftstore.node.serving.serving_node import ServingNode
 from raftstore.ownership import SessionRecord, to_session
 from raftstore.ownership.events import FIELDS, Event
@@ -72,9 +72,9 @@ class Bindings:
         self.workers_lost = 0  # how many times a worker's deadline passed while it had sessions
         self._fences: list[str] = []  # the reason of each fence whose handles have not all been ended yet
 
-    def serve_host(self, node: Caller, host: Holder, release: Release | None, takes_arrivals: bool) -> None:
+    def serve_host(self, node: NodeApi, host: Holder, release: Release | None, takes_arrivals: bool) -> None:
         """Serve an embedded host from now on. Any thread may call this, before or after the node starts."""
-        self.runtime.server.admit("host")
+        self.runtime.application.admit("host")
         self._host = host
         self._serve(node, release)
         if takes_arrivals:  # before the review begins, which would otherwise detach what it should offer
@@ -84,9 +84,9 @@ class Bindings:
         else:
             self.origins.begin_with_host()
 
-    def serve_worker(self, node: Caller, worker: Holder, release: Release) -> None:
+    def serve_worker(self, node: NodeApi, worker: Holder, release: Release) -> None:
         """Serve one more worker."""
-        self.runtime.server.admit("workers")
+        self.runtime.application.admit("workers")
         self.has_workers = True
         self.workers[worker] = None
         self.review.unserved_reason = WORKER_LOST
@@ -94,7 +94,7 @@ class Bindings:
         if not self.origins.has_host:
             self._begin_review()
 
-    def _serve(self, node: Caller, release: Release | None) -> None:
+    def _serve(self, node: NodeApi, release: Release | None) -> None:
         self.writes.node = node
         self.unreleased.on_release = release
         self.is_used = True
@@ -134,7 +134,7 @@ class Bindings:
         runtime = self.runtime
         if not request.is_upkeep:
             return not is_awaited and runtime.dispatcher.on_late_commit is not None
-        has_callback = runtime.server.follows_gaps() or runtime.server.kind == "gateway"
+        has_callback = runtime.application.follows_gaps() or runtime.application.kind == "gateway"
         return has_callback and not self.arrivals.has_takers
 
     def open(self, record: SessionRecord, holder: Holder, ttl_ms: int | None = None) -> HandleEntry:

@@ -34,8 +34,8 @@ from raftstore.node.handles.writes import HandleWrites, may_succeed_later
 from raftstore.node.requests import polling
 from raftstore.node.requests.overload import why_not_taken
 from raftstore.node.requests.scans import living
+from raftstore.node.serving.application import LastValueNotSavedError
 from raftstore.node.serving.releases import MOVED
-from raftstore.node.serving.server import LastValueNotSavedError
 from raftstore.node.serving.serving_node import ServingNode
 from raftstore.ownership import TERMINATED
 from raftstore.ownership.sweep import TTL_EXPIRED
@@ -84,7 +84,7 @@ class Unreleased:
 
     @asynccontextmanager
     async def room_for(self, session_id: str, within_s: float | None) -> AsyncIterator[bool]:
-        """Wait until the holder of the session's handle has room for its release. See `Server.room_to_release`.
+        """Wait until the holder of the session's handle has room for its release. See `Application.room_to_release`.
 
         A caller has no reason to wait if the handle has already ended.
         """

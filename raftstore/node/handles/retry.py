@@ -12,9 +12,9 @@ from raftstore.core.proposals import Request
 from raftstore.errors import Rejected, Unavailable
 from raftstore.host.slots import Rank, Slot, may_queue_ms
 from raftstore.node.handles.writes import is_transient
-from raftstore.node.moves.caller import Caller
 from raftstore.node.moves.claim import Ask, Claim
 from raftstore.node.moves.hand_over.requester import lease_left_ms
+from raftstore.node.moves.node_api import NodeApi
 from raftstore.ownership import SessionRecord, to_session
 from raftstore.protocol import ops
 from raftstore.types import Reason
@@ -29,7 +29,7 @@ QueueFor = Callable[[Slot, int, Rank], Awaitable[None]]  # waits for a slot, as 
 class PatientCall[T](Claim[T]):
     """One call on the node's event loop. It waits out elections and the leases of lost owners until it times out."""
 
-    def __init__(self, node: Caller, bindings: Bindings, request: HandOverRequest, queue_for: QueueFor) -> None:
+    def __init__(self, node: NodeApi, bindings: Bindings, request: HandOverRequest, queue_for: QueueFor) -> None:
         super().__init__(node, request)
         self._bindings = bindings
         self._queue_for = queue_for

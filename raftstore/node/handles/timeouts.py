@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine
 
 from raftstore.errors import OutcomeUnknown, Unavailable
 from raftstore.host.arguments import ANSWER_GRACE_MS
-from raftstore.node.moves.caller import Caller
+from raftstore.node.moves.node_api import NodeApi
 from raftstore.system.bridge import BridgeCall
 from raftstore.types import Reason
 
@@ -32,7 +32,7 @@ class CallTime:
 
     _timer: asyncio.TimerHandle  # on the caller's loop, while it waits for another thread
 
-    def __init__(self, node: Caller, timeout_ms: int | None, default_ms: Callable[[], int]) -> None:
+    def __init__(self, node: NodeApi, timeout_ms: int | None, default_ms: Callable[[], int]) -> None:
         node._requests.timeout_ms.validate(timeout_ms)
         runtime = node._opened()
         self._node = node

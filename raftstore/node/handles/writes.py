@@ -31,8 +31,8 @@ from raftstore.node.handles.pending_writes import UndecidedWrites
 from raftstore.node.handles.states import SETTLED, Logout, State
 from raftstore.node.handles.timeouts import CallTime
 from raftstore.node.handles.write_queue import Save, WriteQueue
-from raftstore.node.moves.caller import Caller
 from raftstore.node.moves.hand_over.requester import TRANSIENT
+from raftstore.node.moves.node_api import NodeApi
 from raftstore.node.serving.releases import MOVED
 from raftstore.node.serving.serving_node import ServingNode
 from raftstore.ownership import ATTACHED, TERMINATED, SessionRecord, to_session
@@ -91,7 +91,7 @@ class HandleWrites:
     `end(session_id, reason)` ends a session's handle.
     """
 
-    node: Caller  # set with the first holder
+    node: NodeApi  # set with the first holder
     on_dropped: Callable[[str], None]  # gets the id of each session whose binding `drop` has closed
 
     def __init__(

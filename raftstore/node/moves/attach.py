@@ -23,9 +23,9 @@ from typing import NamedTuple
 from raftstore.core.core import Core
 from raftstore.core.hand_over_messages import HandOverRequest
 from raftstore.errors import RaftstoreError, Rejected, Unavailable
-from raftstore.node.moves.caller import Caller
 from raftstore.node.moves.claim import AGAIN_S, Claim
 from raftstore.node.moves.hand_over.requester import TRANSIENT
+from raftstore.node.moves.node_api import NodeApi
 from raftstore.node.serving.attached_gateway import AttachedGateway
 from raftstore.ownership import TERMINATED, SessionRecord, to_session
 from raftstore.ownership.transitions import standing
@@ -60,7 +60,7 @@ class Attachment(Claim[Session]):
 
     def __init__(
         self,
-        node: Caller,
+        node: NodeApi,
         session_id: str,
         binding: Binding,
         nonce: int | None,

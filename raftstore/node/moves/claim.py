@@ -16,8 +16,8 @@ from collections.abc import Awaitable, Callable
 
 from raftstore.core.hand_over_messages import HandOverRequest, Released
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
-from raftstore.node.moves.caller import Caller
 from raftstore.node.moves.hand_over.requester import Fetch, lease_left_ms, lease_recheck_ms
+from raftstore.node.moves.node_api import NodeApi
 from raftstore.node.requests.ungated import advice
 from raftstore.ownership import TERMINATED, SessionRecord, to_session
 from raftstore.ownership.gateway_reports import GatewayReport
@@ -37,7 +37,7 @@ TIMER_SLACK_MS = 3  # how long before the deadline a read can time out, because 
 class Claim[T](ABC):
     """One call that brings a session here. `request` is what it sends to an owner, without deadline and epoch."""
 
-    def __init__(self, node: Caller, request: HandOverRequest) -> None:
+    def __init__(self, node: NodeApi, request: HandOverRequest) -> None:
         self._node = node
         self._runtime = node._runtime
         self._session_id = request.session_id

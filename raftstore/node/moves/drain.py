@@ -274,7 +274,7 @@ class Drain(DrainBase):
         progress["remaining"] = len(mine)
         if runtime.gateway.steering.anchor is None:
             left = await self._await_fetches(progress, mine)
-            if not runtime.server.needs_release():
+            if not runtime.application.needs_release():
                 left = await self._move_in_parts(progress, left)
             await for_each(left, partial(self._hand_over, progress))
         else:
@@ -367,7 +367,7 @@ class Drain(DrainBase):
     async def _hand_over(self, progress: DrainProgress, session_id: str) -> bool:
         try:
             # The wait comes before the session is read, because its client may change it meanwhile.
-            async with self._runtime.server.room_to_release(session_id):
+            async with self._runtime.application.room_to_release(session_id):
                 has_moved = await self._move_away(session_id)
             if has_moved or self._was_fetched(session_id):
                 progress["moved"] += 1

@@ -64,7 +64,11 @@ async def finish_move(
 def unclaimed_session(runtime: ServingNode, session_id: str) -> SessionRecord | None:
     """Return the session if it was moved here, is still frozen, and there is no `on_assigned` to resume it."""
     record = living(runtime, session_id, runtime.node_id)
-    return record if record is not None and record.transferred and not runtime.server.resumes_every_arrival() else None
+    return (
+        record
+        if record is not None and record.transferred and not runtime.application.resumes_every_arrival()
+        else None
+    )
 
 
 async def resume_unclaimed(runtime: ServingNode, requests: Requests, session_id: str) -> bool:

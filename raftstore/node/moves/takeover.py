@@ -263,7 +263,7 @@ class Takeovers:
             # Notify the application right now, so that if the session is lost or given up a moment later, the
             # notifications arrive in the right order.
             if answer.decided and answer.reason is None:
-                self._runtime.server.accept([to_session(record) for record in taken(answer)])
+                self._runtime.application.accept([to_session(record) for record in taken(answer)])
             settle(future, answer)
 
         ticket = Ticket(request, deliver)

@@ -22,7 +22,7 @@ from raftstore.core.lease import LOOP_STALLED
 from raftstore.core.replica import LATE_BINDINGS_MAX
 from raftstore.node.requests.admission import Admission
 from raftstore.node.requests.scans import living, living_sessions
-from raftstore.node.serving.server import Server
+from raftstore.node.serving.application import Application
 from raftstore.ownership import ATTACHED, SessionRecord, to_session
 from raftstore.ownership.sweep import TTL_EXPIRED
 from raftstore.ownership.transitions import standing
@@ -33,10 +33,10 @@ UNDECIDED_AGAIN_S = 0.05  # how often to recheck a session that the node was giv
 class Comeback:
     """Reports the sessions that are still here after each gap in the lease. Only the node's event loop uses it."""
 
-    def __init__(self, runtime: Admission, server: Server, assigned: Callable[[SessionRecord], None]) -> None:
+    def __init__(self, runtime: Admission, application: Application, assigned: Callable[[SessionRecord], None]) -> None:
         """`assigned` reports a session that is waiting here without a binding."""
         self._runtime = runtime
-        self._server = server
+        self._application = application
         self._assigned = assigned
         self._gaps_seen: int | None = None  # None before the first lease
         self._task: asyncio.Task[None] | None = None
@@ -51,8 +51,8 @@ class Comeback:
             return
         is_back = self._gaps_seen is not None
         self._gaps_seen = gaps
-        self._server.look_at_all()  # Only now is this node's copy of the sessions up to date.
-        if is_back and self._server.follows_gaps():
+        self._application.look_at_all()  # Only now is this node's copy of the sessions up to date.
+        if is_back and self._application.follows_gaps():
             self.cancel()
             self._task = asyncio.get_running_loop().create_task(self._decide_all())
 
@@ -60,7 +60,7 @@ class Comeback:
         """Restore sessions that the node lost even though it kept its lease. Call this after `on_fenced`."""
         if reason == LOOP_STALLED:
             self.tick()
-        elif reason == TTL_EXPIRED and self._server.follows_gaps() and self._may_act():
+        elif reason == TTL_EXPIRED and self._application.follows_gaps() and self._may_act():
             for session_id, _ in lost:  # A renewal may have arrived late.
                 if record := living(self._runtime, session_id, self._runtime.node_id):
                     self.reconsider(record)
@@ -130,11 +130,11 @@ class Comeback:
         if core.replica.waits_here(record):
             self._assigned(record)  # The program may have tried to resume it and failed.
         elif self._is_left_bound(record) and core.replica.confirm(record):
-            self._server.accept([to_session(record)])
+            self._application.accept([to_session(record)])
         return True
 
     def _is_left_bound(self, record: SessionRecord) -> bool:
         """Return whether this process bound the session for a low-level caller, but is not acting for it."""
         is_ours = record.state == ATTACHED and record.owner_inc == self._runtime.incarnation
-        is_callers = is_ours and not self._server.is_hosts(record.session_id)
+        is_callers = is_ours and not self._application.is_hosts(record.session_id)
         return is_callers and not self.is_late(record) and record.session_id not in self._runtime.owned

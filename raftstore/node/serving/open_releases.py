@@ -35,7 +35,7 @@ from raftstore.errors import RaftstoreError, Rejected
 from raftstore.node.requests import polling
 from raftstore.node.requests.admission import Admission
 from raftstore.node.requests.overload import why_not_taken
-from raftstore.node.serving.server import Server
+from raftstore.node.serving.application import Application
 from raftstore.ownership.events import FIELDS, Event
 from raftstore.ownership.transitions import standing
 from raftstore.protocol import ops
@@ -91,9 +91,9 @@ class OpenRelease:
 class OpenReleases:
     """Those of one node. Only the node's event loop uses it."""
 
-    def __init__(self, runtime: Admission, server: Server) -> None:
+    def __init__(self, runtime: Admission, application: Application) -> None:
         self._runtime = runtime
-        self._server = server
+        self._application = application
         self._open: dict[str, OpenRelease] = {}
         self._keeping = TaskSet()
 
@@ -184,7 +184,7 @@ class OpenReleases:
         if self._version_of(session_id) != version:
             raise Rejected(Reason.VERSION_MISMATCH, detail="the session has changed during its release")
         runtime.owned.begin_giving_up(session_id)  # until `_look`, whatever becomes of the caller's task
-        release.offer = Released(version, runtime.incarnation, self._server.lend_last_value(session_id))
+        release.offer = Released(version, runtime.incarnation, self._application.lend_last_value(session_id))
         release.offered_ns = runtime.clock.now_ns()
         release.stage = Stage.OFFERED
         self._respond(release)
@@ -194,7 +194,7 @@ class OpenReleases:
         assert release.offer is None
         del self._open[release.session_id]
         if release.stage is Stage.RELEASING:
-            self._server.end_loan(release.session_id)
+            self._application.end_loan(release.session_id)
         for asker in release.askers.values():
             asker.respond(refusal)
 
@@ -270,10 +270,10 @@ class OpenReleases:
         del self._open[session_id]
         if release.timer is not None:
             release.timer.cancel()
-        self._server.end_loan(session_id)
+        self._application.end_loan(session_id)
         for asker in release.askers.values():
             if not asker.has_release:
-                self._server.expect_retry(session_id)
+                self._application.expect_retry(session_id)
                 asker.respond(Declined(Reason.VERSION_MISMATCH, "the session has a last value", has_released=True))
         self._runtime.core.replica.end_giving_up(session_id)
 

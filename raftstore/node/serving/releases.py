@@ -38,9 +38,9 @@ from raftstore.host import dispatch
 from raftstore.node.requests.admission import Admission
 from raftstore.node.requests.overload import why_not_taken
 from raftstore.node.requests.scans import living
+from raftstore.node.serving.application import Application, LastValueNotSavedError
 from raftstore.node.serving.open_releases import OpenReleases
 from raftstore.node.serving.promises import Promises
-from raftstore.node.serving.server import LastValueNotSavedError, Server
 from raftstore.protocol import ops
 from raftstore.status import UnreleasedSession
 from raftstore.system.bridge import settle
@@ -99,9 +99,11 @@ def is_inside_release(runtime: Admission, session_id: str | None) -> bool:
 class Releases:
     """Tracks releases that are in progress or have failed. Only the node's event loop uses it."""
 
-    def __init__(self, runtime: Admission, server: Server, promises: Promises, open_releases: OpenReleases) -> None:
+    def __init__(
+        self, runtime: Admission, application: Application, promises: Promises, open_releases: OpenReleases
+    ) -> None:
         self._runtime = runtime
-        self._server = server
+        self._application = application
         self._promises = promises
         self._open_releases = open_releases
         self.check_still_wanted: Callable[[Request], None] = lambda request: None  # raises if it has waited in vain
@@ -131,7 +133,7 @@ class Releases:
     def unreleased(self) -> list[UnreleasedSession]:
         """Return the sessions that stay here because the application could not release them, for the node's status."""
         owned = self._runtime.core.owned
-        is_unreleased = self._server.is_unreleased
+        is_unreleased = self._application.is_unreleased
         self._problems = {one: why for one, why in self._problems.items() if one in owned or is_unreleased(one)}
         return [{"session_id": session_id, "problem": why} for session_id, why in self._problems.items()]
 
@@ -183,12 +185,12 @@ class Releases:
         if is_hand_over:
             self._open_releases.begin_releasing(session_id)
         reason = MOVED if request.op is ops.freeze else request.field("reason")
-        reason = self._server.why_lapsed(session_id) or reason
+        reason = self._application.why_lapsed(session_id) or reason
         is_patient = request.op is ops.freeze and request.field("reason") == "DRAIN"
         runtime.core.owned.begin_release(session_id, reason)
         try:
             with self._writes_noted(session_id, request.is_own_version) as release:
-                self._server.end(session_id, reason)
+                self._application.end(session_id, reason)
                 await self._release(session_id, is_patient, lends=is_hand_over)
                 stop_timer()
                 await self._promises.wait_for(request)
@@ -206,7 +208,7 @@ class Releases:
         """
         runtime = self._runtime
         owned = runtime.core.owned
-        candidates = () if self._server.needs_release() else session_ids
+        candidates = () if self._application.needs_release() else session_ids
         ready = [one for one in candidates if not owned.is_giving_up(one) and not self._promises.is_running(one)]
         for session_id in ready:
             owned.begin_release(session_id)
@@ -246,7 +248,7 @@ class Releases:
         if session_id in self._released_for_good:
             return False
         try:
-            is_notified = await self._server.release(session_id, is_patient=is_patient, lends=lends)
+            is_notified = await self._application.release(session_id, is_patient=is_patient, lends=lends)
         except Exception as problem:
             raise self.failure(session_id, problem) from None
         if is_notified:  # Otherwise `on_fenced` reports the loss, unless the cluster rejects the operation.
@@ -273,7 +275,7 @@ class Releases:
             why = str(problem)
         elif isinstance(problem, dispatch.LoopNotRunningError):
             why = f"on_release cannot run: {problem}"
-        elif not self._server.logs_own_failures():
+        elif not self._application.logs_own_failures():
             raised = problem
         if not (isinstance(problem, LastValueNotSavedError) and runtime.core.is_stopping):  # The stop logs that loss.
             log.warning("%s keeps session %s, because %s", runtime.node_id, session_id, why, exc_info=raised)
@@ -297,10 +299,10 @@ class Releases:
             await self._open_releases.wait_until_decided(session_id)
             if self._was_handed_over(session_id):
                 return
-            reason = self._server.why_lapsed(session_id) or Reason.NODE_STOPPING
+            reason = self._application.why_lapsed(session_id) or Reason.NODE_STOPPING
             owned.begin_release(session_id, reason)
             with self._writes_noted(session_id, follows_any_write=False):
-                self._server.end(session_id, reason)
+                self._application.end(session_id, reason)
                 is_notified = await self._release(session_id, is_patient=True)
             if is_notified:
                 owned.revoke(session_id)  # The application needs no further notification about it.
@@ -311,7 +313,7 @@ class Releases:
         runtime = self._runtime
         is_here = living(runtime, session_id, runtime.node_id) is not None
         is_carried = runtime.core.owned.carried_epoch(session_id) is not None
-        return not (is_here or is_carried or self._server.must_release(session_id))
+        return not (is_here or is_carried or self._application.must_release(session_id))
 
 
 def _stop(timeout: asyncio.Timeout) -> None:

@@ -17,13 +17,13 @@ from raftstore.node.requests.overload import why_not_taken
 from raftstore.node.requests.scans import living
 from raftstore.node.requests.session_locks import SessionTurns
 from raftstore.node.requests.ungated import why_held
+from raftstore.node.serving.application import Applications
 from raftstore.node.serving.attached_gateway import AttachedGateway
 from raftstore.node.serving.kept_values import KeptValues
 from raftstore.node.serving.lease_regained import Comeback
 from raftstore.node.serving.open_releases import OpenReleases
 from raftstore.node.serving.promises import PROMISED, Promises
 from raftstore.node.serving.releases import Releases
-from raftstore.node.serving.server import Servers
 from raftstore.ownership import ATTACHED, SessionRecord, to_session
 from raftstore.ownership.records import FROZEN
 from raftstore.ownership.sweep import TTL_EXPIRED
@@ -51,12 +51,12 @@ class ServingNode(Admission):
         self.gateway = AttachedGateway()
         self.dispatcher = Dispatcher(clock)
         self.dispatcher.are_all_leaving = self._are_all_leaving
-        self.server = Servers(self, self.dispatcher)
+        self.application = Applications(self, self.dispatcher)
         self.promises = Promises(self)
-        self.open_releases = OpenReleases(self, self.server)
-        self.releases = Releases(self, self.server, self.promises, self.open_releases)
+        self.open_releases = OpenReleases(self, self.application)
+        self.releases = Releases(self, self.application, self.promises, self.open_releases)
         self.give_up = self.releases.give_up
-        self.comeback = Comeback(self, self.server, self.assigned)
+        self.comeback = Comeback(self, self.application, self.assigned)
         self.turns = SessionTurns()
         self.kept_values = KeptValues(self, self.turns)
 
@@ -68,7 +68,7 @@ class ServingNode(Admission):
         core = self.core
         me = self.machine.nodes.get(self.node_id)
         is_out = core.is_stopping or core.stopped is not None or self.clock.now_ns() >= core.owned.own_until_ns
-        return self.server.kind != "gateway" and (is_out or me is None or me.draining)
+        return self.application.kind != "gateway" and (is_out or me is None or me.draining)
 
     def submit(self, ticket: Ticket) -> None:
         """Propose a caller's operation, unless it would break a promise or take a client that is still being served.
@@ -79,7 +79,9 @@ class ServingNode(Admission):
         refusal = why_held(self, ticket.request) if is_taking and not why_not_taken(self.core, ticket.request) else None
         if ticket.request.gives_up and self.promises.would_break(ticket.request):
             refusal = PROMISED
-        refusal = self.server.why_refused(ticket.request) or self.kept_values.why_refused(ticket.request) or refusal
+        refusal = (
+            self.application.why_refused(ticket.request) or self.kept_values.why_refused(ticket.request) or refusal
+        )
         refusal = self.open_releases.why_refused(ticket.request) or refusal
         if refusal is not None:
             assert refusal.reason is not None
@@ -133,7 +135,7 @@ class ServingNode(Admission):
         If `attach` is fetching the session, it also resumes it, so the application is notified after that.
         """
         if record.state != FROZEN or not self.assign_after_turn(record.session_id, record.epoch):
-            self.server.assigned(to_session(record))
+            self.application.assigned(to_session(record))
 
     def assign_after_turn(self, session_id: str, epoch: int) -> bool:
         """Report an arrival after the session's turn. Returns False if nobody has that. Any thread may call this."""
@@ -148,13 +150,13 @@ class ServingNode(Admission):
             if record.transferred:
                 self.assigned(record)
         elif record.state != ATTACHED or self.owned.owns(record.session_id, record.epoch):
-            self.server.assigned(to_session(record), taken_over=True)
+            self.application.assigned(to_session(record), taken_over=True)
 
     def committed_late(self, seq: int, record: SessionRecord) -> None:
         """Ask the application what to do with a session that was bound after its caller had given up."""
         op_id = self.op_id(seq)
         self.report("LATE_COMMIT", f"{op_id}: {record.session_id} was bound after its caller gave up")
-        if self.server.is_hosts(record.session_id):
+        if self.application.is_hosts(record.session_id):
             return
         self.comeback.note_late(record)
 

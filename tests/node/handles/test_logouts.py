@@ -45,7 +45,9 @@ async def test_a_failed_logout_can_be_repeated(is_worker, on_release):
         with pytest.raises(Unavailable):
             await handle.logout()
         await is_in_state(server, SessionState.RECOVERING)
-        await until(lambda: not server.node._runtime.server.must_release("alice"))  # It can save until its release.
+        await until(
+            lambda: not server.node._runtime.application.must_release("alice")
+        )  # It can save until its release.
         if on_release:
             await has_value(server, b"last")
         assert await refusal_of(handle.save(b"late")) is Reason.OWNERSHIP_CONFLICT

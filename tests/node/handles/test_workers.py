@@ -201,7 +201,7 @@ def test_threads_get_the_same_handles_and_a_forked_child_gets_none(tmp_path):
 async def test_a_node_that_serves_its_sessions_itself_refuses_workers(other):
     async with servers(1) as (server,):
         if other == "gateway":
-            server.node._runtime.server.kind = "gateway"
+            server.node._runtime.application.kind = "gateway"
         with pytest.raises(InvalidArgument, match=other):
             async with WorkerHost(socket_of(server.node)):
                 pass

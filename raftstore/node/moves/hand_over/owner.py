@@ -95,7 +95,7 @@ class HandOvers:
     async def _when_admitted[T](self, asked: HandOverRequest, work: Callable[[], Awaitable[T]]) -> T | Declined:
         """Do the work once the application has room for it, and in the session's turn."""
         runtime, session_id = self._runtime, asked.session_id
-        async with runtime.server.room_to_release(session_id, _time_for_release_s(runtime, asked)) as has_room:
+        async with runtime.application.room_to_release(session_id, _time_for_release_s(runtime, asked)) as has_room:
             if not has_room:
                 detail = f"{runtime.node_id} is still serving the session, because its on_release is busy with others"
                 return Declined(Reason.OVERLOADED, detail, HAND_OVER_AGAIN_MS)

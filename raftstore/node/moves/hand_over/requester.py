@@ -17,7 +17,7 @@ from raftstore.core.proposals import BEFORE_PROPOSAL
 from raftstore.core.renewals import pulse_interval_ms
 from raftstore.errors import Rejected, Unavailable
 from raftstore.members import LEVEL_SERVED
-from raftstore.node.moves.caller import Caller
+from raftstore.node.moves.node_api import NodeApi
 from raftstore.node.requests.admission import Admission
 from raftstore.ownership import SessionRecord, to_session
 from raftstore.ownership.records import may_act_ms
@@ -61,7 +61,7 @@ class Fetch:
 
     _next_check: asyncio.TimerHandle  # while it waits for an owner
 
-    def __init__(self, node: Caller, wanted: HandOverRequest) -> None:
+    def __init__(self, node: NodeApi, wanted: HandOverRequest) -> None:
         self._node = node
         self._runtime = node._runtime
         self.wanted = wanted

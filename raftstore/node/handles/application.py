@@ -1,4 +1,4 @@
-"""Handles as the node sees them: one of its servers."""
+"""Handles as the node sees them: one of its applications."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from contextlib import AbstractAsyncContextManager
 from raftstore.core.proposals import Answer, Request
 from raftstore.node.handles.registry import Bindings
 from raftstore.node.handles.states import State
-from raftstore.node.serving.server import Server
+from raftstore.node.serving.application import Application
 from raftstore.types import Reason, Session
 
 SERVED_BY_A_WORKER = Answer(
@@ -18,7 +18,7 @@ SERVED_BY_A_WORKER = Answer(
 )
 
 
-class HandleServer(Server):
+class HandleApplication(Application):
     """A `SessionHost`, or all workers of the node."""
 
     def __init__(self, bindings: Bindings) -> None:

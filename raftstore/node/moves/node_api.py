@@ -13,7 +13,7 @@ from raftstore.system.bridge import Bridge
 from raftstore.types import Session
 
 
-class Caller(SessionOps):
+class NodeApi(SessionOps):
     """A node as its callers use it, from any event loop. `Node` implements and documents these methods."""
 
     config: ClusterConfig

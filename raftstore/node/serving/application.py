@@ -1,9 +1,9 @@
 """The boundary between a node and whatever serves its sessions.
 
-The code that moves sessions calls a `Server`, so it need not know whether the program uses callbacks or handles. A
+The code that moves sessions calls a `Application`, so it need not know whether the program uses callbacks or handles. A
 program that only calls `owns`, or the HTTP API, needs none of this.
 
-Handles can coexist with callbacks, so `Servers` combines them, and refuses the combinations that cannot work.
+Handles can coexist with callbacks, so `Applications` combines them, and refuses the combinations that cannot work.
 """
 
 from __future__ import annotations
@@ -32,15 +32,15 @@ class LastValueNotSavedError(Exception):
         super().__init__(f"the last value from on_release {outcome} ({problem})")
 
 
-class Server:
+class Application:
     """What a node needs to know of the program that serves its sessions, and what it tells that program.
 
     The methods form three groups: whether a session needs a release, releasing it, and accepting an arrival. These
     defaults stand for a program that serves nothing. The methods run on the node's event loop, unless they say
     otherwise.
 
-    `CallbackServer` implements them for callbacks, and `HandleServer` for a `SessionHost` or workers. A gateway is not
-    a `Server`: it sets callbacks, which the node calls through `RebindingServer`.
+    `CallbackApplication` implements them for callbacks, and `HandleApplication` for a `SessionHost` or workers. A
+    gateway is not a `Application`: it sets callbacks, which the node calls through `RebindingApplication`.
     """
 
     # --- whether a session needs a release ----------------------------------------------------------------------------
@@ -65,7 +65,7 @@ class Server:
         return False
 
     def why_refused(self, request: Request) -> Answer | None:
-        """Return the refusal for an operation that would bind a session that this server has not released."""
+        """Return the refusal for an operation that would bind a session that this application has not released."""
         return None
 
     # --- releasing it -------------------------------------------------------------------------------------------------
@@ -139,7 +139,7 @@ class Server:
         """Tell the host that sessions may have changed unnoticed: before a start, or during a gap in the lease."""
 
 
-class CallbackServer(Server):
+class CallbackApplication(Application):
     """A program with `on_assigned` or `on_release`."""
 
     def __init__(self, runtime: Admission, dispatcher: Dispatcher) -> None:
@@ -181,7 +181,7 @@ class CallbackServer(Server):
     follows_gaps = resumes_every_arrival
 
 
-class RebindingServer(CallbackServer):
+class RebindingApplication(CallbackApplication):
     """The library's own callbacks, which need no help after a gap in the lease.
 
     A gateway rebinds the clients that it still serves. Callers of the HTTP API get no notifications, so they reattach.
@@ -191,14 +191,14 @@ class RebindingServer(CallbackServer):
         return False
 
 
-class Servers(Server):
-    """All servers of one node, as one. `handles` is the server of its `SessionHost` or its workers."""
+class Applications(Application):
+    """All applications of one node, as one. `handles` stands for its `SessionHost` or its workers."""
 
     def __init__(self, runtime: Admission, dispatcher: Dispatcher) -> None:
         self.kind: Kind = "callbacks"
-        self.handles = Server()
-        self._callbacks = CallbackServer(runtime, dispatcher)
-        self._rebinding = RebindingServer(runtime, dispatcher)
+        self.handles = Application()
+        self._callbacks = CallbackApplication(runtime, dispatcher)
+        self._rebinding = RebindingApplication(runtime, dispatcher)
 
     def admit(self, kind: Kind) -> None:
         """Let a host, a worker or a gateway serve from now on. Raises InvalidArgument if another kind already does."""
