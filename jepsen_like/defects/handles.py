@@ -22,7 +22,7 @@ from raftstore.node.handles.ending import End
 from raftstore.node.handles.login import FirstLogin, Login
 from raftstore.node.handles.origins import Origins
 from raftstore.node.handles.reconnect import Reconnect
-from raftstore.node.handles.release import Unreleased
+from raftstore.node.handles.release import HandleReleases
 from raftstore.node.handles.ttl import KeepAlive
 from raftstore.node.moves.hand_over import requester as fetch
 from raftstore.node.moves.hand_over.owner import HandOvers
@@ -131,7 +131,11 @@ _DEFECTS = [
         "embedded-release-not-awaited",
         rules.RELEASE_FIRST,
         "A node with a `SessionHost` hands a session over while its `on_release` still runs.",
-        edit(Unreleased.release, "entry.state in UNCONFIRMED", "entry.state in UNCONFIRMED and entry.holder.is_remote"),
+        edit(
+            HandleReleases.release,
+            "entry.state in UNCONFIRMED",
+            "entry.state in UNCONFIRMED and entry.holder.is_remote",
+        ),
     ),
     Defect(
         "veto-ignored",
@@ -178,7 +182,7 @@ _DEFECTS = [
         edit(
             Reconnect._check,
             'detail = "the token',
-            'self._bindings.end(self._session_id, REPLACED)\ndetail = "the token',
+            'self._registry.end(self._session_id, REPLACED)\ndetail = "the token',
         ),
     ),
     of_the_simulator("race-loser-binds", rules.ONE_WINNER),

@@ -128,7 +128,7 @@ class HostCallbacks:
         occasion = Occasion.MOVE if handle._is_paced else Occasion.of(handle.reason)
         try:
             return await self._dispatcher.run_release(
-                [on_release], served, is_repeat=is_repeat, is_patient=True, occasion=occasion
+                [on_release], served, is_repeat=is_repeat, is_background=True, occasion=occasion
             )
         except Exception:
             if self._options.release_veto:

@@ -110,11 +110,11 @@ class _TimedRelease:
     any wait. A callback that blocks its thread shows no such sign and cannot be canceled, so only that limit ends it.
     """
 
-    def __init__(self, dispatcher: Dispatcher, work: Work, is_patient: bool, occasion: Occasion) -> None:
+    def __init__(self, dispatcher: Dispatcher, work: Work, is_background: bool, occasion: Occasion) -> None:
         self._dispatcher = dispatcher
         self._now_ns = dispatcher.clock.now_ns
         self._work = work
-        self._is_patient = is_patient
+        self._is_background = is_background
         self._occasion = occasion
         self._queued_ns = self._now_ns()
         self._started_ns: int | None = None
@@ -150,14 +150,14 @@ class _TimedRelease:
 
     def _is_in_crowd(self) -> bool:
         """Return whether all sessions are leaving, or were at an earlier call."""
-        self._was_in_crowd = self._was_in_crowd or (self._is_patient and self._dispatcher.are_all_leaving())
+        self._was_in_crowd = self._was_in_crowd or (self._is_background and self._dispatcher.are_all_leaving())
         return self._was_in_crowd
 
     def left_s(self) -> float:
         """Return how much longer its outcome is worth waiting for."""
         if self._occasion is Occasion.STOP and self._dispatcher.threads is not None and not self._is_suspended:
             return min(RELEASE_MAX_S, RELEASE_QUEUED_MAX_S - (self._now_ns() - self._queued_ns) / _NS_PER_S)
-        if self._started_ns is None and self._is_patient:
+        if self._started_ns is None and self._is_background:
             return self._dispatcher.left_to_start_s(self._queued_ns)
         since_ns = self._queued_ns if self._started_ns is None else self._started_ns
         if self._is_in_time:
@@ -298,11 +298,11 @@ class Dispatcher:
         self._notify_all([callback], lambda: [arguments], self._calls)
 
     async def release(
-        self, session: Session | None, *, is_patient: bool = False, occasion: Occasion = Occasion.OTHER
+        self, session: Session | None, *, is_background: bool = False, occasion: Occasion = Occasion.OTHER
     ) -> None:
         """Run the `on_release` callbacks, as `run_release` does. With None there is nothing to release."""
         callbacks = [] if session is None else list(self.on_release)
-        await self.run_release(callbacks, session, is_patient=is_patient, occasion=occasion)
+        await self.run_release(callbacks, session, is_background=is_background, occasion=occasion)
 
     async def run_release(
         self,
@@ -310,16 +310,16 @@ class Dispatcher:
         argument: object,
         *,
         is_repeat: bool = False,
-        is_patient: bool = False,
+        is_background: bool = False,
         occasion: Occasion = Occasion.OTHER,
     ) -> object:
         """Run release callbacks to completion, after all pending callbacks. Returns the result of the last one.
 
         Raises what a callback raises, LoopNotRunningError, or TimeoutError if they run for longer than their time.
-        They must also start within RELEASE_MAX_S or, if `is_patient`, within that time of the callback before them.
+        They must also start within RELEASE_MAX_S or, if `is_background`, within that time of the callback before them.
         A repeat of a failed release lets all other blocking callbacks go first.
         """
-        release = _TimedRelease(self, partial(_call_in_order, callbacks, argument), is_patient, occasion)
+        release = _TimedRelease(self, partial(_call_in_order, callbacks, argument), is_background, occasion)
         done = self._begin_release(release.run, _session_of(argument), is_repeat)
         try:
             return await self._result_of(done, release.left_s)

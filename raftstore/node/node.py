@@ -358,8 +358,8 @@ class Node(NodeApi):
         self, session_id: str, created_at_ms: int | None, *, reason: str, force: bool, timeout_ms: int | None
     ) -> bool:
         """Do the same for the HTTP API, whose caller names a life without sending its whole `Session`."""
-        bindings = self._runtime.bindings
-        return await end_session(self, bindings, session_id, created_at_ms, reason, timeout_ms, force=force)
+        registry = self._runtime.registry
+        return await end_session(self, registry, session_id, created_at_ms, reason, timeout_ms, force=force)
 
     async def _check_login(self, session_id: str, binding: Binding, description: str) -> None:
         """Raise Rejected if this node's gateway refuses the login that a connect script wants to attach."""

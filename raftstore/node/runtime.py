@@ -28,7 +28,7 @@ from raftstore.node.disk.first_start import begin_if_marked
 from raftstore.node.disk.persistence import POLLS_PER_S, Persistence
 from raftstore.node.environment import Environment
 from raftstore.node.handles.application import HandleApplication
-from raftstore.node.handles.registry import Bindings
+from raftstore.node.handles.registry import HandleRegistry
 from raftstore.node.moves.drain import Drain, StickyDrain
 from raftstore.node.moves.hand_over.owner import HandOvers
 from raftstore.node.moves.takeover import Takeovers
@@ -65,14 +65,14 @@ class Runtime(ServingNode):
         self.is_stop_wanted = False
         self._insecure = insecure
         self._level_hold = read_hold(os.environ)
-        self.bindings = Bindings(self)
-        self.application.handles = HandleApplication(self.bindings)
-        self.promises.has_handle = self.bindings.index.live.__contains__
-        self.promises.is_unreleased = self.bindings.unreleased.must_release
+        self.registry = HandleRegistry(self)
+        self.application.handles = HandleApplication(self.registry)
+        self.promises.has_handle = self.registry.index.live.__contains__
+        self.promises.is_unreleased = self.registry.releases.must_release
         self.hand_overs = HandOvers(self)
         self.takeovers = Takeovers(self)
         self.drain = StickyDrain(self) if config.is_sticky else Drain(self)
-        self.shutdown = shutdown.Shutdown(self, self.bindings, self.drain, self.takeovers)
+        self.shutdown = shutdown.Shutdown(self, self.registry, self.drain, self.takeovers)
         self.releases.check_still_wanted = self.drain.check_still_wanted
         self._opening = asyncio.Lock()
         self._stop_task: asyncio.Task[None] | None = None
@@ -153,7 +153,7 @@ class Runtime(ServingNode):
         self.core.exchange.on_hand_over = self.hand_overs.on_request
         self.core.exchange.on_withdrawal = self.open_releases.withdraw
         self.core.exchange.on_take_over = lambda gone, by: self.takeovers.begin(gone, automatic=False, asked_by=by)
-        self.core.replica.on_binding = self.bindings.note_binding
+        self.core.replica.on_binding = self.registry.note_binding
         self.owned = self.core.owned
         self.core.why_storage_refuses = persistence.watch.why_refused
         self.core.lease.on_extended = self._follow_lease
@@ -191,8 +191,8 @@ class Runtime(ServingNode):
                 self.audit.write_soon()
                 self.persistence.tick()
                 self.takeovers.tick()
-                self.comeback.tick()
-                self.bindings.tick()
+                self.lease_regained.tick()
+                self.registry.tick()
                 self.dispatcher.warn_if_undelivered()
             # This is a bug. Without snapshots, the node would eventually run out of memory.
             except Exception as problem:
@@ -287,7 +287,7 @@ class Runtime(ServingNode):
         Runs on the watchdog thread.
         """
         lost = self.core.owned.fence(LOOP_STALLED)
-        self.bindings.end_without_the_loop([session_id for session_id, _ in lost], LOOP_STALLED)
+        self.registry.end_without_the_loop([session_id for session_id, _ in lost], LOOP_STALLED)
         self._notify_fenced(lost, "LOOP_STALLED")
         detail = f"the node's event loop stalled for more than {stalled_ms} ms, so the node gave up its sessions"
         self.post(lambda: self._stall_ended(lost, detail))
@@ -309,7 +309,7 @@ class Runtime(ServingNode):
         self.answers_ready()  # This comes first, because the callers' threads take a while to wake up.
         self.audit.append(index, first_number, events, head)
         self.events_stream.wake()
-        self.bindings.note_events(events)
+        self.registry.note_events(events)
         self.open_releases.note(events)
         self._follow_lease()
         if self.core.replica.is_joined:  # Until then, this node is replaying old entries with old tables.
@@ -318,7 +318,7 @@ class Runtime(ServingNode):
     def _follow_lease(self) -> None:
         """Notify all components that depend on the lease's expiry time, because it may have changed."""
         self.takeovers.note_lease()
-        self.comeback.tick()
+        self.lease_regained.tick()
         self.dispatcher.lease_seen(self.owned.lease_until_ns)
 
     @property

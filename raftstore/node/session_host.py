@@ -30,17 +30,17 @@ class _Host(HandleHolder):
 
     def __init__(self, node: Node, make_handle: MakeHandle, options: Options) -> None:
         options.validate()
-        super().__init__(node, node._runtime.bindings, options.ttl_ms, options.keep_alive)
+        super().__init__(node, node._runtime.registry, options.ttl_ms, options.keep_alive)
         self._make_handle = make_handle
         self._on_release = options.on_release
         self._callbacks = HostCallbacks(self._runtime.dispatcher, options, self._drop)
         self._has_callbacks = options.on_arrival is not None or options.on_release is not None
         self._has_warned = False
         release = None if options.on_release is None else self._release
-        self.bindings.serve_host(node, self, release, takes_arrivals=options.on_arrival is not None)
+        self.registry.serve_host(node, self, release, takes_arrivals=options.on_arrival is not None)
 
     def make_handle(self, session: Session) -> BaseHandle:
-        return self._make_handle(session, self._runtime.owned.owns, self.bindings.writes)
+        return self._make_handle(session, self._runtime.owned.owns, self.registry.writes)
 
     def is_referenced(self, entry: HandleEntry) -> bool:
         return is_referenced_elsewhere(entry)
@@ -62,7 +62,7 @@ class _Host(HandleHolder):
             self._has_warned = True
             why = self._runtime.dispatcher.why_undeliverable()
             log.error("The SessionHost of %s is not ready and takes no arrivals, because %s.", self.node.node_id, why)
-        self.bindings.arrivals.remove_taker(self)
+        self.registry.arrivals.remove_taker(self)
         self._callbacks.drop_undelivered()
 
     def _has_lost_its_loop(self) -> bool:
@@ -74,13 +74,13 @@ class _Host(HandleHolder):
         try:
             return await self._callbacks.release(handle)
         except TimeoutError:
-            repeat = partial(self.bindings.unreleased.repeat, handle.session_id)
+            repeat = partial(self.registry.releases.repeat, handle.session_id)
             self._callbacks.on_late_success(handle, partial(self._runtime.post, repeat))
             raise
 
     def _drop(self, handle: BaseHandle) -> None:
-        if entry := self.bindings.index.entry_of(handle):
-            self._runtime.post(partial(self.bindings.writes.drop, entry))
+        if entry := self.registry.index.entry_of(handle):
+            self._runtime.post(partial(self.registry.writes.drop, entry))
 
 
 class SessionHost(Host):

@@ -18,7 +18,7 @@ from raftstore.errors import RaftstoreError, Unavailable
 from raftstore.host import dispatch
 from raftstore.host.arguments import RELEASE_TIMEOUT_MS
 from raftstore.node import cluster_changes
-from raftstore.node.handles.registry import Bindings
+from raftstore.node.handles.registry import HandleRegistry
 from raftstore.node.moves.drain import Drain, StickyDrain
 from raftstore.node.moves.takeover import Takeovers
 from raftstore.node.requests import polling, scans
@@ -41,10 +41,10 @@ class Shutdown:
     """The steps of one node's stop. They run on its event loop."""
 
     def __init__(
-        self, runtime: ServingNode, bindings: Bindings, drain: Drain | StickyDrain, takeovers: Takeovers
+        self, runtime: ServingNode, registry: HandleRegistry, drain: Drain | StickyDrain, takeovers: Takeovers
     ) -> None:
         self._runtime = runtime
-        self._bindings = bindings
+        self._registry = registry
         self._drain = drain
         self._takeovers = takeovers
         self._release_timeout_ms = dispatch.STOP_RELEASES_MAX_MS  # for all releases of the stop
@@ -57,8 +57,8 @@ class Shutdown:
     async def release_after_failure(self) -> None:
         """Call the last `on_release` of each handle, which a node that has failed still owes its program."""
         releases = LastReleases(self._runtime, self._release_timeout_ms)
-        await self._bindings.stop(STOP_STEP_MS, releases.until_ns)
-        releases.log_summary(self._bindings.unreleased.skipped)
+        await self._registry.stop(STOP_STEP_MS, releases.until_ns)
+        releases.log_summary(self._registry.releases.skipped)
 
     async def leave(self, drain: bool, may_announce_leave: bool) -> None:
         """Give up all sessions, tell the cluster if that is safe, and close the core."""
@@ -69,7 +69,7 @@ class Shutdown:
         await cluster_changes.give_up_leadership(core, STOP_STEP_MS)
         await polling.regains_quorum(core, STOP_STEP_MS)
         core.stop_taking()
-        self._runtime.comeback.cancel()
+        self._runtime.lease_regained.cancel()
         self._takeovers.cancel()
         has_released = await self._give_up_all() and may_announce_leave
         # From here on this node owns nothing. Only now may it announce that it has left, because the next owner may act
@@ -88,13 +88,13 @@ class Shutdown:
         releases = LastReleases(self._runtime, self._release_timeout_ms)
         has_released = await releases.run()
         if releases.has_given_up:
-            self._bindings.unreleased.skip_the_rest()
+            self._registry.releases.skip_the_rest()
         await (
             self._runtime.open_releases.wait_for_all()
         )  # With the policy "terminate", `leave` would end a roaming session.
         self._runtime.fenced(self._runtime.core.owned.give_up_all(), "NODE_STOPPING")
-        has_released &= await self._bindings.stop(STOP_STEP_MS, releases.until_ns)
-        releases.log_summary(self._bindings.unreleased.skipped)
+        has_released &= await self._registry.stop(STOP_STEP_MS, releases.until_ns)
+        releases.log_summary(self._registry.releases.skipped)
         return has_released
 
     async def _on_fenced_has_finished(self) -> bool:

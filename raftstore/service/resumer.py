@@ -31,9 +31,9 @@ class Resumer:
     def __call__(self, session: Session) -> None:
         if session.state is not SessionState.FROZEN or len(self._tasks) >= RESUMES_MAX:
             return  # A gateway in this process handles the sessions that stay here.
-        self._tasks.start(self._take_up(session))
+        self._tasks.start(self._adopt(session))
 
-    async def _take_up(self, session: Session) -> None:
+    async def _adopt(self, session: Session) -> None:
         try:
             await take_up(self._node, session, None)
         except RaftstoreError as outcome:

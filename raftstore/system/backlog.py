@@ -12,7 +12,7 @@ from raftstore.system.throttle import Throttle
 
 log = logging.getLogger("raftstore.node")
 
-# How many sessions a host takes up, renews or releases concurrently. The others are queued, at most once each.
+# How many sessions a host adopts, renews or releases concurrently. The others are queued, at most once each.
 BACKLOG_WORKERS_MAX = 256
 SLICE_HANDLES_MAX = 256  # How many handles one step on an event loop goes through. The others wait for the next.
 

@@ -66,7 +66,7 @@ MULTIPLIED = (
     "core.lease.OWN_TIMEOUT_MS",
     "core.replica.COMPARE_EVERY_MS",
     "core.replica.OWN_TIMEOUT_MS",
-    "node.handles.reconciler.REVIEW_INTERVAL_S",
+    "node.handles.reconciler.RECONCILE_INTERVAL_S",
     "ownership.sweep.SLOT_MS",
 )
 DIVIDED = (

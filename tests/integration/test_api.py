@@ -183,11 +183,11 @@ async def test_a_drained_node_has_no_session_and_takes_none(cluster):
         drained = await cluster.cli("drain", "--node", "vpn-3", "-o", "json")
         assert drained.returncode == 0 and json.loads(drained.stdout)["moved"] >= 20, drained
 
-        async def taken_up():
+        async def adopted():
             seen = [await nodes["vpn-1"].get(n) for n in names]
             return all(s.owner != "vpn-3" and s.state is SessionState.RECOVERING for s in seen)
 
-        await until(taken_up, "the others resume")
+        await until(adopted, "the others resume")
         refused = await cluster.cli("session", "create", "too-late", "--node", "vpn-3")
         assert refused.returncode == 4 and "NODE_DRAINING" in refused.stderr, refused
         assert await nodes["vpn-3"].list_sessions(owner="vpn-3", state=SessionState.ATTACHED) == []

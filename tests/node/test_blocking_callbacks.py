@@ -96,7 +96,7 @@ def test_a_session_is_resumed_inside_on_assigned() -> None:
     """It is also sent back from there, which needs `on_release`."""
     heard: SimpleQueue[tuple[str, str]] = SimpleQueue()
 
-    def take_up(node: BlockingNode, session: Session) -> None:
+    def adopt(node: BlockingNode, session: Session) -> None:
         session = node.resume("s", expected_version=session.state_version, binding=BINDING, timeout_ms=10_000)
         heard.put(("resumed", node.node_id))
         if node.node_id == "vpn-2":
@@ -104,7 +104,7 @@ def test_a_session_is_resumed_inside_on_assigned() -> None:
 
     with blocking_local_cluster(3) as nodes:
         for node in nodes.values():
-            node.on_assigned(lambda session, node=node: take_up(node, session))
+            node.on_assigned(lambda session, node=node: adopt(node, session))
             node.on_release(lambda session, node=node: heard.put(("released", node.node_id)))
         session = nodes["vpn-1"].create("s", binding=BINDING, timeout_ms=10_000)
         nodes["vpn-1"].migrate("s", expected_version=session.state_version, to="vpn-2", timeout_ms=10_000)

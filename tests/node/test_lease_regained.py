@@ -11,7 +11,7 @@ from raftstore.manage.status.causes import Condition
 from raftstore.manage.status.remarks import remarks
 from raftstore.manage.status.verdict import verdict
 from raftstore.node.serving.application import CallbackApplication
-from raftstore.node.serving.lease_regained import Comeback
+from raftstore.node.serving.lease_regained import LeaseRegained
 from raftstore.system.clock import SystemClock
 from raftstore.testing.waiting import until
 from tests.support.node_parts import INCARNATION, ME, REQUESTS, ReplicaRig
@@ -155,7 +155,7 @@ async def test_without_a_listening_program_the_operator_is_warned():
 
 
 def runtime_with_a_session(incarnation=INCARNATION):
-    """Return a stand-in for a runtime, its `Comeback`, and the list of the sessions that are reported to its program."""
+    """Return a stand-in for a runtime, its `LeaseRegained`, and the list of the sessions that are reported to its program."""
     rig = ReplicaRig()
     rig.do(REQUESTS.create("s", HOME, None, None, None))
     named = []
@@ -172,17 +172,17 @@ def runtime_with_a_session(incarnation=INCARNATION):
     application = CallbackApplication(
         runtime, SimpleNamespace(clock=SystemClock(), on_assigned=True, assigned=named.extend)
     )
-    return runtime, Comeback(runtime, application, named.append), named
+    return runtime, LeaseRegained(runtime, application, named.append), named
 
 
 def comes_back(*, incarnation=INCARNATION, keeps_lease=True):
     """Restore a lease in virtual time, and return whether the node acts for its session again and reports that."""
-    runtime, comeback, named = runtime_with_a_session(incarnation)
+    runtime, lease_regained, named = runtime_with_a_session(incarnation)
 
     async def main():
-        comeback.tick()
+        lease_regained.tick()
         runtime.owned.fence()
-        comeback.tick()
+        lease_regained.tick()
         runtime.core.lease.may_act = keeps_lease
         await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
 
@@ -204,12 +204,12 @@ def test_nothing_comes_back_when_the_lease_is_lost_again_before_the_sessions_are
 
 @pytest.mark.parametrize("obstacle", ["release", "no quorum"])
 async def test_a_decision_that_is_not_possible_yet_is_made_later(obstacle):
-    runtime, comeback, named = runtime_with_a_session()
+    runtime, lease_regained, named = runtime_with_a_session()
     runtime.owned.fence()
     runtime.core.raft.has_quorum = obstacle != "no quorum"
     if obstacle == "release":
         runtime.owned.begin_release("s")
-    comeback.reconsider(runtime.machine.sessions["s"])
+    lease_regained.reconsider(runtime.machine.sessions["s"])
     assert not named and "s" not in runtime.owned
 
     runtime.core.raft.has_quorum = True

@@ -47,7 +47,7 @@ ALLOW_NEW_LOGIN = (
     'If your clients cannot be kept from logging in, as with "Resume, or else log in" in the manual, pass '
     "--allow-new-login. That excuses only a login by `attach` after the check has ended the session."
 )
-TAKE_UP = (
+ADOPT = (
     "Serve every handle passed to `on_arrival`, or every session passed to `on_assigned`, even after a lease gap. If "
     "your clients must reconnect on their own, pass --reattach."
 )
@@ -116,7 +116,7 @@ class Story:
         self._may_have_logged_in = False  # since the last read
         self._grace_ns = REMOVAL_LEASES * lease_ms * 1_000_000
         self._unjudged: list[Pong] = []  # the pongs since the last read
-        self._unserved_hint = SERVE_THE_HANDLE if clients_reattach else TAKE_UP
+        self._unserved_hint = SERVE_THE_HANDLE if clients_reattach else ADOPT
         self._revival_hint = DO_NOT_REVIVE if allows_new_login else f"{DO_NOT_REVIVE} {ALLOW_NEW_LOGIN}"
 
     @property

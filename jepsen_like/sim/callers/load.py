@@ -399,9 +399,9 @@ class SimLoad:
             value = {"epoch": session.epoch, "state_version": session.state_version}
             self.world.record("observer", "ok", "confirmed", key=session.session_id, value=value, node=process.node_id)
         self.known_as(session.session_id).learn(session)
-        self.take_up(process, session)
+        self.adopt(process, session)
 
-    def take_up(self, process: Process, session: Session) -> None:
+    def adopt(self, process: Process, session: Session) -> None:
         """Serve the session if it is attached. Otherwise, usually bind it."""
         known, rng, scheduler = self.known_as(session.session_id), process.rng, self.world.scheduler
         if session.state is SessionState.ATTACHED:

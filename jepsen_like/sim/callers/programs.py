@@ -120,7 +120,7 @@ class RecipeLoad(SimLoad):
     def bound(self, process: Process, session: Session) -> None:
         process.loop.create_task(self._programs[process].carry(session))
 
-    def take_up(self, process: Process, session: Session) -> None:
+    def adopt(self, process: Process, session: Session) -> None:
         """Leave the session to the recipe."""
         self.world.reached["recipe"] += 1
 

@@ -26,8 +26,8 @@ class ExpiryWatch:
         nodes.on_started.append(self._started)
 
     def _started(self, process: Process) -> None:
-        bindings: Any = process.node._runtime.bindings
-        bindings.open = partial(self._opened, process, bindings.open)
+        registry: Any = process.node._runtime.registry
+        registry.open = partial(self._opened, process, registry.open)
 
     def _opened(self, process: Process, make: Callable[..., HandleEntry], *arguments: Any) -> HandleEntry:
         made = len(self._world.history)  # `steps.py` records the handle first.

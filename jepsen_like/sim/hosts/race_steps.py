@@ -26,7 +26,7 @@ def record_races(process: Process) -> None:
     runtime.give_up = partial(_give_up, process, runtime.give_up)
     releases = runtime.open_releases
     releases.begin_releasing = partial(_begin_releasing, process, releases.begin_releasing)
-    runtime.bindings.serve_worker = partial(_serve_worker, process, runtime.bindings.serve_worker)
+    runtime.registry.serve_worker = partial(_serve_worker, process, runtime.registry.serve_worker)
 
 
 def record_reconnects(process: Process, holder: Any) -> None:
@@ -58,7 +58,7 @@ def _begin_releasing(process: Process, begin: Callable[[str], None], session_id:
 
 
 def _record_hand_over(process: Process, session_id: str, to: str, deadline_ms: int | None, number: int | None) -> None:
-    entry = process.runtime.bindings.index.live.get(session_id)
+    entry = process.runtime.registry.index.live.get(session_id)
     has_handle = entry is not None and entry.handle.reason is None
     fields = {"to": to, "deadline": deadline_ms, "number": number, "has_handle": has_handle}
     version = process.core.replica.machine.sessions[session_id].state_version

@@ -17,9 +17,9 @@ class RepeatWatch:
     def __init__(self, process: Process) -> None:
         self._process = process
         self._repeats: dict[HandleEntry, list[int]] = {}
-        bindings: Any = process.node._runtime.bindings
-        self._index = bindings.index
-        self._repeat, bindings.unreleased.repeat = bindings.unreleased.repeat, self._checked_repeat
+        registry: Any = process.node._runtime.registry
+        self._index = registry.index
+        self._repeat, registry.releases.repeat = registry.releases.repeat, self._checked_repeat
 
     def _checked_repeat(self, session_id: str) -> None:
         process = self._process

@@ -18,10 +18,10 @@ class StateWatch:
 
     def __init__(self, process: Process) -> None:
         self._process = process
-        bindings: Any = process.node._runtime.bindings
-        self._index = bindings.index
+        registry: Any = process.node._runtime.registry
+        self._index = registry.index
         self._advance, self._index.advance = self._index.advance, self._checked_advance
-        self._open, bindings.open = bindings.open, self._checked_open
+        self._open, registry.open = registry.open, self._checked_open
 
     def _checked_advance(self, entry: HandleEntry, event: Event) -> None:
         if event not in TRANSITIONS[entry.state]:

@@ -37,13 +37,13 @@ def record_operations(load: SimLoad, process: Process) -> None:
     node.failover = partial(Node.failover, load.noted(process, process.rng))
     runtime = node._runtime
     runtime.execute = partial(_recorded, load, process, runtime.execute)
-    runtime.bindings.writes._propose = partial(_recorded, load, process, runtime.bindings.writes._propose)
-    runtime.bindings.writes.renew = partial(_renewed, process, runtime.bindings.writes.renew)
-    runtime.bindings.writes.save_last_value = partial(_saved_last, process, runtime.bindings.writes.save_last_value)
+    runtime.registry.writes._propose = partial(_recorded, load, process, runtime.registry.writes._propose)
+    runtime.registry.writes.renew = partial(_renewed, process, runtime.registry.writes.renew)
+    runtime.registry.writes.save_last_value = partial(_saved_last, process, runtime.registry.writes.save_last_value)
     runtime.open_releases.offer = partial(_offered, process, runtime.open_releases.offer)
     runtime.open_releases._close = partial(_closed, process, runtime.open_releases._close)
     runtime.releases.failure = partial(_vetoed, process, runtime.releases.failure)
-    runtime.bindings.open = partial(_made, process, runtime.bindings.open)
+    runtime.registry.open = partial(_made, process, runtime.registry.open)
 
 
 def record_event(process: Process, f: str, session_id: str, **fields: Any) -> dict[str, Any]:

@@ -6,7 +6,7 @@ from typing import Any
 
 from jepsen_like.sim.patching import Defect, attribute, edit, several
 from raftstore.core.hand_over_messages import Released
-from raftstore.node.handles.reconciler import Review
+from raftstore.node.handles.reconciler import Reconciler
 from raftstore.node.handles.reconnect import Reconnect
 from raftstore.node.moves.claim import Claim
 from raftstore.node.moves.hand_over import owner as hand_over
@@ -113,7 +113,7 @@ HAND_OVER_MUTANTS: dict[str, Defect] = {
     "tokens-take-turns": Defect(
         "An older token evicts a newer one if both reach the same node.",
         "races",
-        edit(Reconnect._check_race, "self._token is None and self._bindings", "self._bindings"),
+        edit(Reconnect._check_race, "self._token is None and self._registry", "self._registry"),
     ),
     "take-keeps-epoch": Defect(
         "The epoch is not incremented when another node takes a session.",
@@ -128,6 +128,6 @@ HAND_OVER_MUTANTS: dict[str, Defect] = {
     "arrival-keeps-epoch": Defect(
         "`on_arrival` gets a handle with the epoch of the previous one.",
         "handles",
-        attribute(Review, "needs_new_epoch", lambda _: lambda self, record: False),
+        attribute(Reconciler, "needs_new_epoch", lambda _: lambda self, record: False),
     ),
 }

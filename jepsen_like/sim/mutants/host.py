@@ -16,11 +16,11 @@ from raftstore.node.handles.ending import End
 from raftstore.node.handles.entries import HandleIndex
 from raftstore.node.handles.holder import HandleHolder
 from raftstore.node.handles.login import FirstLogin, Login, NewLogin
-from raftstore.node.handles.reconciler import Review
+from raftstore.node.handles.reconciler import Reconciler
 from raftstore.node.handles.reconnect import Reconnect
-from raftstore.node.handles.registry import Bindings
-from raftstore.node.handles.release import Unreleased
-from raftstore.node.handles.retry import PatientCall
+from raftstore.node.handles.registry import HandleRegistry
+from raftstore.node.handles.release import HandleReleases
+from raftstore.node.handles.retry import RetryingCall
 from raftstore.node.moves.hand_over import owner as hand_over
 from raftstore.node.requests import listing
 from raftstore.ownership import transitions
@@ -100,7 +100,7 @@ HOST_MUTANTS: dict[str, Defect] = {
     "replaced-handle-stays-live": Defect(
         "A reconnect on the same node leaves the previous handle live.",
         "handles",
-        attribute(Bindings, "end", _spares_the_replaced),
+        attribute(HandleRegistry, "end", _spares_the_replaced),
     ),
     "handle-ignores-the-lease": Defect(
         "A handle stays live until the node ends it, even while its process is paused.",
@@ -115,7 +115,7 @@ HOST_MUTANTS: dict[str, Defect] = {
     "lost-handle-never-ends": Defect(
         "The handle of a lost session is not live, but `wait_ended` does not return.",
         "handles",
-        attribute(Bindings, "_removed_entry", lambda _: lambda self, session_id: None),
+        attribute(HandleRegistry, "_removed_entry", lambda _: lambda self, session_id: None),
     ),
     "bound-before-the-release": Defect(
         "A reconnect on the same node does not wait for the previous handle's `on_release`.",
@@ -151,7 +151,7 @@ HOST_MUTANTS: dict[str, Defect] = {
     "veto-called-a-conflict": Defect(
         "A veto gives OWNERSHIP_CONFLICT at other nodes, which sends the client to the node that refuses it.",
         "races",
-        edit(PatientCall._ask_owner, "self._fetch.was_vetoed", "False"),
+        edit(RetryingCall._ask_owner, "self._fetch.was_vetoed", "False"),
     ),
     "login-begins-two-lives": Defect(
         "A login mistakes the session that it has just created for a previous life, and replaces it.",
@@ -161,7 +161,7 @@ HOST_MUTANTS: dict[str, Defect] = {
     "last-value-dropped": Defect(
         "The value that `on_release` returns is not saved.",
         "handle_writes",
-        edit(Unreleased._call, "last_value_from(result, entry.session_id, log)", "None"),
+        edit(HandleReleases._call, "last_value_from(result, entry.session_id, log)", "None"),
     ),
     "refused-after-the-release": Defect(
         "A call is refused because it has proposed nothing, although the owner may have ended its handle.",
@@ -171,7 +171,7 @@ HOST_MUTANTS: dict[str, Defect] = {
     "release-skips-the-table": Defect(
         "A release runs without the transition to RELEASING.",
         "handles",
-        edit(Unreleased._run_callback, "self._advance(entry, Event.REQUESTED)", "pass"),
+        edit(HandleReleases._run_callback, "self._advance(entry, Event.REQUESTED)", "pass"),
     ),
     "arrival-not-offered": Defect(
         "`on_arrival` gets no handle for a session that has arrived or returned.",
@@ -206,7 +206,7 @@ HOST_MUTANTS: dict[str, Defect] = {
     "takeover-forgotten": Defect(
         "A session that the node has taken over counts as a low-level caller's, and stays attached without a handle.",
         "arrivals",
-        edit(Bindings._is_claimed, "has_callback and not", "not"),
+        edit(HandleRegistry._is_claimed, "has_callback and not", "not"),
     ),
     "closed-binding-comes-back": Defect(
         "A node forgets that the program has closed a binding, and offers it to `on_arrival` after an outage.",
@@ -214,14 +214,14 @@ HOST_MUTANTS: dict[str, Defect] = {
         attribute(HandleIndex, "close", lambda _: lambda self, record, reason: None),
     ),
     "late-take-up-abandoned": Defect(
-        "A node handles the late commit of its own take-up like that of a login, and detaches the session.",
+        "A node handles the late commit of its own adoption like that of a login, and detaches the session.",
         "arrivals",
-        edit(Bindings.note_binding, "if not request.is_upkeep:", "if True:"),
+        edit(HandleRegistry.note_binding, "if not request.is_upkeep:", "if True:"),
     ),
     "release-repeated-steadily": Defect(
         "A node repeats a failed `on_release` every five seconds, without backing off.",
         "handles",
-        edit(Review.back_off, "note.vetoes += 1", "pass"),
+        edit(Reconciler.back_off, "note.vetoes += 1", "pass"),
     ),
 }
 

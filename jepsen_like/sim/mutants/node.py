@@ -18,7 +18,7 @@ from raftstore.node.environment import Watchdog
 from raftstore.node.moves.attach import Attachment
 from raftstore.node.node import Node
 from raftstore.node.runtime import Runtime
-from raftstore.node.serving.lease_regained import Comeback
+from raftstore.node.serving.lease_regained import LeaseRegained
 from raftstore.node.serving.promises import Promises
 from raftstore.node.serving.releases import Releases
 from raftstore.ownership import nodes, to_session
@@ -163,7 +163,7 @@ NODE_MUTANTS: dict[str, Defect] = {
     "regained-without-a-callback": Defect(
         "A node resumes acting for a session after a gap without calling `on_assigned`.",
         "fenced",
-        edit(Comeback._decide, "self._application.accept([to_session(record)])", "pass"),
+        edit(LeaseRegained._decide, "self._application.accept([to_session(record)])", "pass"),
     ),
     "released-after-the-freeze": Defect(
         "A gateway stops a session's traffic only after the cluster has frozen the session.",
@@ -171,7 +171,7 @@ NODE_MUTANTS: dict[str, Defect] = {
         several(
             edit(
                 Releases._give_up,
-                "await self._release(session_id, is_patient, lends=is_hand_over)",
+                "await self._release(session_id, is_background, lends=is_hand_over)",
                 "runtime.core.owned.end_release(session_id)",
             ),
             edit(Releases._give_up, "return await (propose or runtime.execute)(request)", _RELEASE_LAST),
@@ -200,14 +200,14 @@ NODE_MUTANTS: dict[str, Defect] = {
     "not-named-after-an-outage": Defect(
         "After regaining its lease, a node does not report the sessions that are still bound to it.",
         "liveness",
-        attribute(Comeback, "tick", lambda _: lambda self: None),
+        attribute(LeaseRegained, "tick", lambda _: lambda self: None),
     ),
     "regained-although-taken": Defect(
         "After regaining its lease, a node resumes sessions that other nodes have taken over.",
         "dual_owner",
         several(
             attribute(lease.Owned, "fence", _remembers_the_lost),
-            attribute(Comeback, "_decide_all", lambda _: _all_come_back),
+            attribute(LeaseRegained, "_decide_all", lambda _: _all_come_back),
         ),
     ),
     "lease-from-the-answer": Defect(

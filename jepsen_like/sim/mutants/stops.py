@@ -11,7 +11,7 @@ from jepsen_like.sim.patching import Defect, Mutant, attribute, edit, several
 from raftstore.host.dispatch import _TimedRelease
 from raftstore.host.release_window import ReleaseWindow
 from raftstore.host.worker.held import HeldHandles
-from raftstore.node.handles.release import Unreleased
+from raftstore.node.handles.release import HandleReleases
 from raftstore.node.handles.ttl import KeepAlive
 from raftstore.node.handles.writes import HandleWrites
 from raftstore.node.serving.kept_values import KeptValues
@@ -96,7 +96,7 @@ STOP_MUTANTS: dict[str, Defect] = {
     "hand-over-needs-no-room": Defect(
         "A hand-over ends its handle, although its callback cannot finish before the request's deadline.",
         "stops",
-        edit(unwrap(Unreleased.room_for), "(has_caller and entry.state is not State.LIVE)", "has_caller"),
+        edit(unwrap(HandleReleases.room_for), "(has_caller and entry.state is not State.LIVE)", "has_caller"),
     ),
     "stop-overlooks-progress": Defect(
         "A stop cancels its callbacks when none has finished for three seconds, although they keep making queries.",

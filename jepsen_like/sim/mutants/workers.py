@@ -15,11 +15,11 @@ from raftstore.host.callbacks import HostCallbacks
 from raftstore.host.handle import WORKER_LOST
 from raftstore.host.worker.connection import Connection
 from raftstore.host.worker.link import NodeLink
-from raftstore.node.handles import reconciler as review
-from raftstore.node.handles.pending_writes import UndecidedWrites
-from raftstore.node.handles.reconciler import Review
-from raftstore.node.handles.registry import Bindings
-from raftstore.node.handles.release import Unreleased
+from raftstore.node.handles import reconciler
+from raftstore.node.handles.pending_writes import PendingWrites
+from raftstore.node.handles.reconciler import Reconciler
+from raftstore.node.handles.registry import HandleRegistry
+from raftstore.node.handles.release import HandleReleases
 from raftstore.node.handles.write_queue import WriteQueue
 from raftstore.node.shutdown import LastReleases
 from raftstore.node.workers import deadline, worker
@@ -55,7 +55,7 @@ async def _only_asks(self: Any, handle: Any) -> None:
 
 def _loses_all(original: Any) -> Any:
     def lose(self: Any) -> None:
-        for one in list(self.bindings.workers):
+        for one in list(self.registry.workers):
             original(one)
 
     return lose
@@ -145,14 +145,14 @@ WORKER_MUTANTS: dict[str, Defect] = {
     "dead-worker-keeps-its-sessions": Defect(
         "Rule 4: the sessions of a lost worker are neither detached nor reassigned.",
         "workers",
-        edit(review.next_step, "if facts.is_callers:", "if facts.is_callers or facts.is_owned:"),
+        edit(reconciler.next_step, "if facts.is_callers:", "if facts.is_callers or facts.is_owned:"),
     ),
     "detach-spares-the-handle": Defect(
         "Rule 2: a queued detach takes a session off the list that has got a handle since, and the handle stays live.",
         "workers",
         several(
-            attribute(Review, "_detach", lambda _: _detaches_later_regardless),
-            attribute(Bindings, "_removed", _unless_detached),
+            attribute(Reconciler, "_detach", lambda _: _detaches_later_regardless),
+            attribute(HandleRegistry, "_removed", _unless_detached),
         ),
     ),
     "saves-race-each-other": Defect(
@@ -163,7 +163,7 @@ WORKER_MUTANTS: dict[str, Defect] = {
     "arrival-misses-a-save": Defect(
         "`on_arrival` gets a handle while a save of the previous one can still commit.",
         "handle_values",
-        attribute(UndecidedWrites, "track", lambda _: lambda self, ticket, proposal: proposal),
+        attribute(PendingWrites, "track", lambda _: lambda self, ticket, proposal: proposal),
     ),
     "saves-starve-their-handle": Defect(
         "Waiting saves are not merged, so a renewal or a logout waits for a commit of each.",
@@ -173,12 +173,12 @@ WORKER_MUTANTS: dict[str, Defect] = {
     "no-arrival-after-a-pause": Defect(
         "Sessions that came back with the lease while no worker was there are never offered to `on_arrival`.",
         "arrivals",
-        attribute(review, "_CLIENT_MAY_STAY", lambda reasons: reasons - {LEASE_LAPSED}),
+        attribute(reconciler, "_CLIENT_MAY_STAY", lambda reasons: reasons - {LEASE_LAPSED}),
     ),
     "arrival-waits-for-a-quorum": Defect(
         "A node that has its lease but no quorum does not hand a stopped worker's sessions to the others.",
         "arrivals",
-        edit(Review._review, "needs_no_commit or ", ""),
+        edit(Reconciler._reconcile, "needs_no_commit or ", ""),
     ),
     "late-last-value-ignored": Defect(
         "A node ignores the last value from a worker that has missed its deadline.",
@@ -188,7 +188,7 @@ WORKER_MUTANTS: dict[str, Defect] = {
     "last-value-waits-for-a-move": Defect(
         "A last value stays in memory until its session is moved or bound again.",
         "handle_writes",
-        attribute(Unreleased, "_save_soon", lambda _: lambda self, entry: None),
+        attribute(HandleReleases, "_save_soon", lambda _: lambda self, entry: None),
     ),
 }
 OVERLOAD_MUTANTS: dict[str, Defect] = {

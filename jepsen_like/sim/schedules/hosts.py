@@ -91,7 +91,7 @@ def close_at_the_start_of_an_outage(run: ScriptedRun) -> None:
 
 
 def outage_during_an_arrival(run: ScriptedRun) -> None:
-    """A node is cut off while it takes up a session that was moved to it, so that binding commits late."""
+    """A node is cut off while it adopts a session that was moved to it, so that binding commits late."""
     stage = Stage(run)
     stage.client.has_left = True
     stage.load.do(stage.owner, run.known, "get", Usual())

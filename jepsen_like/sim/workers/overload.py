@@ -62,9 +62,9 @@ class OverloadLoad(WorkerLoad):
     def started(self, process: Process) -> None:
         super().started(process)
         assert self.plan.host is not None and self.plan.host.costs is not None
-        bindings, cost_ms = process.node._runtime.bindings, self.plan.host.costs.handle_ms
+        registry, cost_ms = process.node._runtime.registry, self.plan.host.costs.handle_ms
         for step in ("open", "_retire"):
-            setattr(bindings, step, _costing(process.loop, cost_ms, getattr(bindings, step)))
+            setattr(registry, step, _costing(process.loop, cost_ms, getattr(registry, step)))
 
     def _call_options(self, rng: Random) -> dict[str, Any]:
         return {}

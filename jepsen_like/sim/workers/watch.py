@@ -40,13 +40,13 @@ class WorkerWatch:
 
     def _check_listed(self, process: Process) -> None:
         """Check that the node has not taken a session off its list without ending the handle."""
-        owned, bindings = process.runtime.owned, process.runtime.bindings
-        for session_id in owned.lacking(bindings.index.live.keys()):
-            handle = bindings.index.live[session_id].handle
+        owned, registry = process.runtime.owned, process.runtime.registry
+        for session_id in owned.lacking(registry.index.live.keys()):
+            handle = registry.index.live[session_id].handle
             # After a gap in the lease the handles end in slices. Until then their worker must get no new deadline.
             # Allowed by docs/concepts/special-cases.md, "Slow workers": "Until each of those handles has ended and its
             # event is queued, the node answers requests for a deadline with 0."
-            has_had_gap = bindings.is_fencing and not self._has_deadline(process, handle.worker.requests.asked_by)
+            has_had_gap = registry.is_fencing and not self._has_deadline(process, handle.worker.requests.asked_by)
             # Allowed by docs/concepts/never-two.md, "Workers": "The deadline ends before the node's right does."
             has_lease = owned.own_until_ns > process.loop.clock() and not has_had_gap
             if handle.reason is None and has_lease:
@@ -81,7 +81,7 @@ class WorkerWatch:
         if process.runtime is None:
             return
         for served in worker.live_handles():
-            entry = process.runtime.bindings.index.live.get(served.session_id)
+            entry = process.runtime.registry.index.live.get(served.session_id)
             if entry is not None and entry.handle.binding == served.binding:
                 self._world.later(self._nodes.timeout_ns, self._check_taken, worker, entry, now)
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from raftstore.node.handles.holder import HandleHolder
 
 
-class TakeUp(Binder):
+class Adoption(Binder):
     """Binds a session that has arrived, or has come back, to its client's last address."""
 
     def __init__(self, holder: HandleHolder, session_id: str) -> None:
@@ -32,23 +32,23 @@ class TakeUp(Binder):
         self._check(self._record())
 
     def _taking(self, record: SessionRecord, release: Released) -> Request:
-        raise NothingToTakeUp
+        raise NothingToAdopt
 
     def _check(self, record: SessionRecord | None) -> None:
-        if self._bindings.review.step_in_turn(self._session_id) is not Step.OFFER:
-            raise NothingToTakeUp
+        if self._registry.reconciler.step_in_turn(self._session_id) is not Step.OFFER:
+            raise NothingToAdopt
 
     async def _step_here(self, record: SessionRecord | None) -> SessionRecord | None:
         assert record is not None
-        if self._bindings.unreleased.is_in_the_way(self._session_id, self._holder):
-            self._bindings.end(self._session_id, REPLACED)
-            await self._bindings.unreleased.release_for(self._holder, self._session_id, self._left_ms())
+        if self._registry.releases.is_in_the_way(self._session_id, self._holder):
+            self._registry.end(self._session_id, REPLACED)
+            await self._registry.releases.release_for(self._holder, self._session_id, self._left_ms())
             return None
-        undecided = self._bindings.undecided
-        if undecided.in_flight(self._session_id):
+        pending_writes = self._registry.pending_writes
+        if pending_writes.in_flight(self._session_id):
             raise self._still_writing()
-        needs_epoch = self._bindings.review.needs_new_epoch(record)
-        if record.state == ATTACHED and not needs_epoch and not undecided.may_commit(self._session_id):
+        needs_epoch = self._registry.reconciler.needs_new_epoch(record)
+        if record.state == ATTACHED and not needs_epoch and not pending_writes.may_commit(self._session_id):
             return record
         op = ops.resume if record.state == FROZEN else ops.reattach
         request = self._request(op, record.state_version, to_binding(record.binding))
@@ -62,9 +62,9 @@ class TakeUp(Binder):
 
         The previous handle may have had a logout, a last value or a release while the binding was in flight.
         """
-        if self._bindings.index.why_closed(self._session_id) is not None:
-            raise NothingToTakeUp
-        if self._bindings.unreleased.is_in_the_way(self._session_id, self._holder):
+        if self._registry.index.why_closed(self._session_id) is not None:
+            raise NothingToAdopt
+        if self._registry.releases.is_in_the_way(self._session_id, self._holder):
             detail = "its previous handle is being released"
             raise Rejected(Reason.SESSION_FROZEN, detail=detail, session_id=self._session_id)
         if not super()._may_open():  # The next offer makes another binding, which settles that write.
@@ -72,5 +72,5 @@ class TakeUp(Binder):
         return True
 
 
-class NothingToTakeUp(Exception):  # noqa: N818 - an outcome, not a failure
+class NothingToAdopt(Exception):  # noqa: N818 - an outcome, not a failure
     """The session has a handle, has moved on or has ended, or its client has left."""

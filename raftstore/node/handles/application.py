@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager
 
 from raftstore.core.proposals import Answer, Request
-from raftstore.node.handles.registry import Bindings
+from raftstore.node.handles.registry import HandleRegistry
 from raftstore.node.handles.states import State
 from raftstore.node.serving.application import Application
 from raftstore.types import Reason, Session
@@ -21,80 +21,80 @@ SERVED_BY_A_WORKER = Answer(
 class HandleApplication(Application):
     """A `SessionHost`, or all workers of the node."""
 
-    def __init__(self, bindings: Bindings) -> None:
-        self._bindings = bindings
-        self._unreleased = bindings.unreleased
+    def __init__(self, registry: HandleRegistry) -> None:
+        self._registry = registry
+        self._releases = registry.releases
 
     def needs_release(self) -> bool:
-        return self._bindings.is_used
+        return self._registry.is_used
 
     def has_release_callback(self) -> bool:
-        return self._unreleased.on_release is not None
+        return self._releases.on_release is not None
 
     def must_release(self, session_id: str) -> bool:
-        return self._unreleased.must_release(session_id)
+        return self._releases.must_release(session_id)
 
     def is_unreleased(self, session_id: str) -> bool:
-        return session_id in self._bindings.index.unreleased
+        return session_id in self._registry.index.unreleased
 
     def has_unsaved_value(self, session_id: str) -> bool:
-        entry = self._unreleased.owed(session_id)
+        entry = self._releases.owed(session_id)
         return entry is not None and entry.state is State.UNSAVED
 
     def why_refused(self, request: Request) -> Answer | None:
         """Workers' calls wait for the release. Other callers do not, and would serve the session beside the worker."""
-        if not self._bindings.has_workers or not request.op.rebinds or request.is_own_version:
+        if not self._registry.has_workers or not request.op.rebinds or request.is_own_version:
             return None
-        is_served = request.session_id is not None and self._unreleased.must_release(request.session_id)
+        is_served = request.session_id is not None and self._releases.must_release(request.session_id)
         return SERVED_BY_A_WORKER if is_served else None
 
     def why_lapsed(self, session_id: str) -> str | None:
-        return self._bindings.why_lapsed(session_id)
+        return self._registry.why_lapsed(session_id)
 
     def holder_of(self, session_id: str) -> object:
-        entry = self._unreleased.owed(session_id)
+        entry = self._releases.owed(session_id)
         return None if entry is None else entry.holder
 
     def room_to_release(self, session_id: str, within_s: float | None = None) -> AbstractAsyncContextManager[bool]:
-        return self._unreleased.room_for(session_id, within_s)
+        return self._releases.room_for(session_id, within_s)
 
     def end(self, session_id: str, reason: str) -> None:
         """End the session's handle, and make the release wait for its writes.
 
         The handle's write may be in flight. The operation that gives the session up would lose the race with it.
         """
-        release, entry = self._bindings.runtime.open_releases.get(session_id), self._bindings.index.live.get(session_id)
+        release, entry = self._registry.runtime.open_releases.get(session_id), self._registry.index.live.get(session_id)
         if release is not None and entry is not None and release.end_reason == reason:
             entry.handle._is_paced = True
-        self._bindings.end(session_id, reason)
-        for ticket in self._bindings.undecided.in_flight(session_id):
-            self._bindings.runtime.releases.note_write(ticket)
+        self._registry.end(session_id, reason)
+        for ticket in self._registry.pending_writes.in_flight(session_id):
+            self._registry.runtime.releases.note_write(ticket)
 
-    async def release(self, session_id: str, *, is_patient: bool, lends: bool = False) -> bool:
-        await self._unreleased.release(session_id, is_patient=is_patient, lends=lends)
+    async def release(self, session_id: str, *, is_background: bool, lends: bool = False) -> bool:
+        await self._releases.release(session_id, is_background=is_background, lends=lends)
         return False
 
     def lend_last_value(self, session_id: str) -> bytes | None:
-        return self._unreleased.lend(session_id)
+        return self._releases.lend(session_id)
 
     def end_loan(self, session_id: str) -> None:
-        self._unreleased.end_loan(session_id)
+        self._releases.end_loan(session_id)
 
     def expect_retry(self, session_id: str) -> None:
-        self._bindings.review.expect_retry(session_id)
+        self._registry.reconciler.expect_retry(session_id)
 
     def logs_own_failures(self) -> bool:
-        return self._bindings.has_workers
+        return self._registry.has_workers
 
     def accept(self, sessions: Sequence[Session]) -> None:
         for session in sessions:
-            self._bindings.review.look(session.session_id)
+            self._registry.reconciler.look(session.session_id)
 
     def takes_arrivals(self) -> bool:
-        return self._bindings.arrivals.has_takers
+        return self._registry.arrivals.has_takers
 
     def is_hosts(self, session_id: str) -> bool:
-        return not self._bindings.origins.is_callers(session_id)
+        return not self._registry.origins.is_callers(session_id)
 
     def look_at_all(self) -> None:
-        self._bindings.review.look_at_all()
+        self._registry.reconciler.look_at_all()

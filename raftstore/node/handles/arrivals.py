@@ -1,4 +1,4 @@
-"""Finds a holder for each session that the review offers."""
+"""Finds a holder for each session that the reconciler offers."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ class Arrivals:
         self._runtime = runtime
         self._index = index
         self._takers: deque[Holder] = deque()
-        self._offered = Backlog(self._take_up)
-        self._taking_up: set[str] = set()
+        self._offered = Backlog(self._adopt)
+        self._adopting: set[str] = set()
 
     @property
     def has_takers(self) -> bool:
@@ -46,19 +46,19 @@ class Arrivals:
 
     def is_offered(self, session_id: str) -> bool:
         """Return whether an offer of the session is queued or in progress."""
-        return self._offered.is_queued(session_id) or session_id in self._taking_up
+        return self._offered.is_queued(session_id) or session_id in self._adopting
 
     def stop(self) -> None:
         """Cancel all work, because the node is stopping."""
         self._offered.cancel()
 
-    async def _take_up(self, session_id: str) -> None:
+    async def _adopt(self, session_id: str) -> None:
         if self._takers:
-            self._taking_up.add(session_id)
+            self._adopting.add(session_id)
             try:
-                await self._taker_of(session_id).take_up(session_id)
+                await self._taker_of(session_id).adopt(session_id)
             finally:
-                self._taking_up.discard(session_id)
+                self._adopting.discard(session_id)
 
     def _taker_of(self, session_id: str) -> Holder:
         """Choose a taker round-robin, except that one that has not released the session yet gets it back."""

@@ -52,7 +52,7 @@ def may_recover(runtime: Admission, refusal: Unavailable | None) -> bool:
     return core.raft.sees_majority() and not core.is_witness and not core.is_stopping
 
 
-class Sleepers:
+class Backoff:
     """The sleeping calls of one node. Only the node's event loop uses it."""
 
     def __init__(self, runtime: Admission) -> None:

@@ -22,7 +22,7 @@ from raftstore.core.proposals import Request
 from raftstore.errors import OutcomeUnknown, Rejected
 from raftstore.host.handle import REPLACED
 from raftstore.node.handles.entries import HandleEntry
-from raftstore.node.handles.retry import PatientCall
+from raftstore.node.handles.retry import RetryingCall
 from raftstore.node.handles.writes import is_same_binding
 from raftstore.node.requests.overload import why_not_taken
 from raftstore.ownership import TERMINATED, SessionRecord, to_session
@@ -32,11 +32,11 @@ if TYPE_CHECKING:
     from raftstore.node.handles.holder import HandleHolder
 
 
-class Binder(PatientCall[HandleEntry]):
+class Binder(RetryingCall[HandleEntry]):
     """One call that produces a handle."""
 
     def __init__(self, holder: HandleHolder, request: HandOverRequest) -> None:
-        super().__init__(holder.node, holder.bindings, request, holder.queue_for)
+        super().__init__(holder.node, holder.registry, request, holder.queue_for)
         self._holder = holder
         self._asked_ttl_ms: int | None = None
         self._is_abandoned = False
@@ -54,7 +54,7 @@ class Binder(PatientCall[HandleEntry]):
         """Close the handle, now or as soon as it exists, because the caller was cancelled and will never get it."""
         self._is_abandoned = True
         if self._entry is not None:
-            self._bindings.writes.drop(self._entry)
+            self._registry.writes.drop(self._entry)
 
     async def _claim(self) -> HandleEntry:
         self._entry = await super()._claim()
@@ -97,8 +97,8 @@ class Binder(PatientCall[HandleEntry]):
 
     def _has_previous(self) -> bool:
         """Return whether a previous handle of the session is unreleased, or still writing."""
-        bindings, session_id = self._bindings, self._session_id
-        return bindings.unreleased.must_release(session_id) or bool(bindings.undecided.in_flight(session_id))
+        registry, session_id = self._registry, self._session_id
+        return registry.releases.must_release(session_id) or bool(registry.pending_writes.in_flight(session_id))
 
     async def _release_previous(self, request: Request | None) -> bool:
         """Let the session's previous handle finish before this request. Returns whether there was anything to wait for.
@@ -109,14 +109,14 @@ class Binder(PatientCall[HandleEntry]):
             return False
         if refusal := why_not_taken(self._runtime.core, request):
             raise refusal
-        self._has_begun |= self._bindings.end(self._session_id, REPLACED)
+        self._has_begun |= self._registry.end(self._session_id, REPLACED)
         try:
             async with self._long_wait():
-                await self._bindings.unreleased.release(self._session_id, self._left_ms())
-                await self._bindings.undecided.wait(self._session_id, self._left_ms())
+                await self._registry.releases.release(self._session_id, self._left_ms())
+                await self._registry.pending_writes.wait(self._session_id, self._left_ms())
         except Exception as problem:
             raise self._runtime.releases.failure(self._session_id, problem) from None
-        if self._bindings.undecided.in_flight(self._session_id):
+        if self._registry.pending_writes.in_flight(self._session_id):
             raise self._still_writing()
         return True
 
@@ -144,7 +144,7 @@ class Binder(PatientCall[HandleEntry]):
             ):
                 core.replica.confirm(record)  # lease_regained.py explains why this is safe.
             if core.owned.owns(self._session_id, record.epoch) and self._may_open():
-                return self._bindings.open(record, self._holder, self._asked_ttl_ms)
+                return self._registry.open(record, self._holder, self._asked_ttl_ms)
             if self._is_late():
                 break
             async with self._long_wait():
@@ -154,4 +154,4 @@ class Binder(PatientCall[HandleEntry]):
 
     def _may_open(self) -> bool:
         is_promised = self._runtime.promises.is_running(self._session_id)
-        return not is_promised and not self._bindings.undecided.may_commit(self._session_id)
+        return not is_promised and not self._registry.pending_writes.may_commit(self._session_id)

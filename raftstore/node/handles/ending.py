@@ -33,8 +33,8 @@ from raftstore.core.proposals import Request
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
 from raftstore.host.callbacks import refuse_inside_release
 from raftstore.host.slots import Rank, Slot
-from raftstore.node.handles.registry import Bindings
-from raftstore.node.handles.retry import PatientCall, QueueFor
+from raftstore.node.handles.registry import HandleRegistry
+from raftstore.node.handles.retry import QueueFor, RetryingCall
 from raftstore.node.handles.timeouts import CallTime
 from raftstore.node.moves.claim import Ask
 from raftstore.node.moves.hand_over.requester import lease_left_ms
@@ -58,7 +58,7 @@ SWEEP_TIMEOUT_MS = 500  # for the empty sweep that makes the log pass a tombston
 
 async def end_session(
     node: NodeApi,
-    bindings: Bindings,
+    registry: HandleRegistry,
     session_id: str,
     created_at_ms: int | None,
     reason: str,
@@ -75,7 +75,7 @@ async def end_session(
 
     def default_ms() -> int:
         """An override waits for the veto, and then for a lease."""
-        usual_ms = bindings.writes.default_timeout_ms()
+        usual_ms = registry.writes.default_timeout_ms()
         return min(2 * usual_ms, node.config.timing.op_timeout_max_ms) if force else usual_ms
 
     time = CallTime(node, timeout_ms, default_ms)
@@ -85,34 +85,34 @@ async def end_session(
     await refuse_inside_release(node._runtime.dispatcher, session_id)
 
     async def run() -> bool:
-        if bindings.ends >= node.config.limits.pending_ops_max:
+        if registry.ends >= node.config.limits.pending_ops_max:
             node._runtime.count_refusal(Reason.OVERLOADED)
-            detail = f"{bindings.ends} calls of end are in progress; try again, or raise limits.pending_ops_max"
+            detail = f"{registry.ends} calls of end are in progress; try again, or raise limits.pending_ops_max"
             raise Unavailable(Reason.OVERLOADED, detail)
-        bindings.ends += 1
+        registry.ends += 1
         try:
-            return await End(node, bindings, queue_for, session_id, created_at_ms, reason, force).run(time.left_ms)
+            return await End(node, registry, queue_for, session_id, created_at_ms, reason, force).run(time.left_ms)
         finally:
-            bindings.ends -= 1
+            registry.ends -= 1
 
-    with bindings.statistics.timed("end"):
+    with registry.statistics.timed("end"):
         return await time.write(run(), session_id)
 
 
-class End(PatientCall[bool]):
+class End(RetryingCall[bool]):
     """One call of `end`. With `force`, it overrides the veto of another node."""
 
     def __init__(
         self,
         node: NodeApi,
-        bindings: Bindings,
+        registry: HandleRegistry,
         queue_for: QueueFor,
         session_id: str,
         created_at_ms: int | None,
         reason: str,
         force: bool,
     ) -> None:
-        super().__init__(node, bindings, HandOverRequest(session_id, is_certain=True, end_reason=reason), queue_for)
+        super().__init__(node, registry, HandOverRequest(session_id, is_certain=True, end_reason=reason), queue_for)
         self._created_at_ms = created_at_ms  # of the life to end; the first read fills it in if the caller names none
         self._reason = reason
         self._force = force
@@ -220,7 +220,7 @@ class End(PatientCall[bool]):
     @asynccontextmanager
     async def _room_at(self, owner: str) -> AsyncIterator[None]:
         """Wait until few other calls of `end` keep that node's program busy."""
-        slot = Slot(self._bindings.end_slots_by_owner[owner])
+        slot = Slot(self._registry.end_slots_by_owner[owner])
         async with self._long_wait():
             try:
                 await slot.take(self._left_ms(), Rank.BIND)
@@ -270,7 +270,7 @@ class End(PatientCall[bool]):
         return is_fetched and not self._runtime.application.must_release(self._session_id)
 
     async def _release_and_commit(self, record: SessionRecord) -> None:
-        previous = self._bindings.index.live.get(self._session_id)
+        previous = self._registry.index.live.get(self._session_id)
         try:
             await self._commit(self._own_terminate(record))
         except (Rejected, Unavailable) as refusal:

@@ -24,12 +24,12 @@ from raftstore.host.handle import BaseHandle
 from raftstore.host.methods import Page
 from raftstore.host.release_window import ReleaseWindow
 from raftstore.host.slots import Rank, Slot, Slots
-from raftstore.node.handles.adoption import NothingToTakeUp, TakeUp
+from raftstore.node.handles.adoption import Adoption, NothingToAdopt
 from raftstore.node.handles.ending import end_session
 from raftstore.node.handles.entries import HandleEntry
 from raftstore.node.handles.login import FirstLogin, Login, NewLogin
 from raftstore.node.handles.reconnect import Reconnect
-from raftstore.node.handles.registry import Bindings
+from raftstore.node.handles.registry import HandleRegistry
 from raftstore.node.handles.timeouts import CallTime
 from raftstore.node.handles.writes import is_transient
 from raftstore.node.moves.node_api import NodeApi
@@ -56,14 +56,14 @@ class HandleHolder(ABC):
 
     is_remote = False  # whether its handles are served by another process
 
-    def __init__(self, node: NodeApi, bindings: Bindings, ttl_ms: int | None, keep_alive: bool | None) -> None:
+    def __init__(self, node: NodeApi, registry: HandleRegistry, ttl_ms: int | None, keep_alive: bool | None) -> None:
         TTL_MS.validate(ttl_ms)
         KEEP_ALIVE.validate(keep_alive)
         self.node = node
         self.requests = node._requests  # They identify the holder in the audit trail.
         self._runtime = node._runtime
-        self.bindings = bindings
-        self._statistics = bindings.statistics
+        self.registry = registry
+        self._statistics = registry.statistics
         at_once = backlog.BACKLOG_WORKERS_MAX if self.is_remote else None  # A `WorkerHost` runs no more callbacks.
         self.release_window = ReleaseWindow(self._runtime.clock, self.releases_one_by_one, at_once)
         # A callback may stop or drain the node, and those releases must not wait behind the ones that it blocks.
@@ -177,7 +177,7 @@ class HandleHolder(ABC):
             return session
 
     def _time(self, timeout_ms: int | None) -> CallTime:
-        return CallTime(self.node, timeout_ms, self.bindings.writes.default_timeout_ms)
+        return CallTime(self.node, timeout_ms, self.registry.writes.default_timeout_ms)
 
     def _may_peek(self, session_id: str) -> bool:
         """Return whether this thread can read the session linearizably, without the node's loop."""
@@ -202,8 +202,8 @@ class HandleHolder(ABC):
 
     async def _read[T](self, read: Callable[..., Awaitable[T]], session_id: str, time: CallTime) -> T:
         """Call `read(timeout_ms=...)` in its turn, and repeat it during an election."""
-        slot = Slot(self.bindings.slots)
-        sleepers = self.bindings.sleepers
+        slot = Slot(self.registry.slots)
+        backoff = self.registry.backoff
         attempts = 0
         while True:
             try:
@@ -215,7 +215,7 @@ class HandleHolder(ABC):
                 refusal.__traceback__ = None  # Its frames refer to it, and only the collector could free that cycle.
             finally:
                 slot.give_back()
-            await sleepers.sleep(session_id, sleepers.blocker_of_read(), attempts, time.left_ms)
+            await backoff.sleep(session_id, backoff.blocker_of_read(), attempts, time.left_ms)
             attempts += 1
 
     async def reconnect(
@@ -241,7 +241,7 @@ class HandleHolder(ABC):
     async def end(self, session_id: str, created_at_ms: int | None, reason: str, timeout_ms: int | None) -> bool:
         """End that life, or else the current one, and return whether it was still going on."""
         return await end_session(
-            self.node, self.bindings, session_id, created_at_ms, reason, timeout_ms, queue_for=self.queue_for
+            self.node, self.registry, session_id, created_at_ms, reason, timeout_ms, queue_for=self.queue_for
         )
 
     async def _bind(self, binder: Call, session_id: str, binding: Binding, time: CallTime) -> BaseHandle:
@@ -253,8 +253,8 @@ class HandleHolder(ABC):
             raise
 
     async def _run(self, binder: Call, session_id: str, binding: Binding, time: CallTime) -> BaseHandle:
-        bindings = self.bindings
-        calls = bindings.claims_by_session if binder.is_claim else bindings.calls_by_session
+        registry = self.registry
+        calls = registry.claims_by_session if binder.is_claim else registry.calls_by_session
         if (detail := self._why_too_many(session_id, calls[session_id])) is not None:
             self._runtime.count_refusal(Reason.OVERLOADED)
             raise Unavailable(Reason.OVERLOADED, detail)
@@ -263,7 +263,7 @@ class HandleHolder(ABC):
         try:
             return (await binder.run(time.left_ms)).handle
         except (Rejected, OutcomeUnknown) as refusal:
-            bindings.refusals.note(session_id, binding, refusal.reason)
+            registry.refusals.note(session_id, binding, refusal.reason)
             raise
         finally:
             self._calls -= 1
@@ -278,16 +278,16 @@ class HandleHolder(ABC):
             return f"{SESSION_CALLS_MAX} calls for session {session_id} are in progress; let its client back off"
         return None
 
-    async def take_up(self, session_id: str) -> None:
+    async def adopt(self, session_id: str) -> None:
         """Bind a session that is waiting here, and announce its handle."""
         try:
-            entry = await TakeUp(self, session_id).run(self.bindings.writes.default_timeout_ms())
-        except NothingToTakeUp:
+            entry = await Adoption(self, session_id).run(self.registry.writes.default_timeout_ms())
+        except NothingToAdopt:
             return
         except RaftstoreError as problem:
             log.info("%s could not adopt session %s: %s", self.node.node_id, session_id, problem)
             if isinstance(problem, (Rejected, Unavailable)) and problem.reason not in _PASSING:
-                self.bindings.review.back_off(session_id)
+                self.registry.reconciler.back_off(session_id)
             return
         self._runtime.answers_ready()  # A caller must get its handle before `on_arrival` gets the next one.
         self.announce(entry.handle, entry.vetoed)

@@ -62,14 +62,14 @@ class NewLogin:
         """Close the handle, now or as soon as it exists, because the caller was cancelled and will never get it."""
         self._is_abandoned = True
         if self._entry is not None:
-            self._holder.bindings.writes.drop(self._entry)
+            self._holder.registry.writes.drop(self._entry)
 
     async def run(self, timeout_ms: int) -> HandleEntry:
         """Return the entry of the new handle, or raise what `Login` would."""
         session_id = self._request.fields[0]
         entry = None
         if self._is_usual(session_id):
-            slot = Slot(self._holder.bindings.slots)
+            slot = Slot(self._holder.registry.slots)
             try:
                 if slot.take_if_free(Rank.BIND) or await self._is_usual_after_queue(session_id, slot, timeout_ms):
                     entry = await self._create(session_id, slot)
@@ -81,11 +81,11 @@ class NewLogin:
         return self._entry
 
     def _is_usual(self, session_id: str) -> bool:
-        bindings = self._holder.bindings
-        runtime = bindings.runtime
+        registry = self._holder.registry
+        runtime = registry.runtime
         if session_id in runtime.machine.sessions or runtime.turns.is_in_use(session_id):
             return False
-        has_previous = session_id in bindings.index.unreleased or bindings.undecided.in_flight(session_id)
+        has_previous = session_id in registry.index.unreleased or registry.pending_writes.in_flight(session_id)
         if has_previous or runtime.gateway.lacks_gate:
             return False
         return self._holder.is_ready and runtime.core.why_not_taken() is None
@@ -94,20 +94,20 @@ class NewLogin:
         try:
             await self._holder.queue_for(slot, timeout_ms, Rank.BIND)
         except Unavailable as refusal:
-            self._holder.bindings.runtime.count_refusal(refusal.reason)
+            self._holder.registry.runtime.count_refusal(refusal.reason)
             raise
         return self._is_usual(session_id)
 
     async def _create(self, session_id: str, slot: Slot) -> HandleEntry | None:
         """Return the entry, or None if nothing has happened and the ordinary steps may succeed."""
-        bindings = self._holder.bindings
-        runtime = bindings.runtime
+        registry = self._holder.registry
+        runtime = registry.runtime
         if not runtime.turns.take_if_free(session_id):
             return None
         try:
             self._request.timeout_ms = self._time.left_ms
             try:
-                bound = await bindings.writes.commit(self._request)
+                bound = await registry.writes.commit(self._request)
             except (Rejected, Unavailable) as refusal:
                 if is_transient(runtime, refusal):
                     return None
@@ -115,7 +115,7 @@ class NewLogin:
             is_current = runtime.machine.sessions.get(session_id) == bound and not runtime.core.is_stopping
             is_free = is_current and not runtime.promises.is_running(session_id)
             if is_free and runtime.owned.owns(session_id, bound.epoch):
-                return bindings.open(bound, self._holder, self._request.field("ttl_ms"))
+                return registry.open(bound, self._holder, self._request.field("ttl_ms"))
             slot.give_back()
             return await self._make_login().wait_for_handle(bound, self._time.left_ms)
         finally:
@@ -195,8 +195,8 @@ class Login(Binder):
             await self._propose(self._runtime.execute(request))
             self._has_begun = True
             return
-        previous = self._bindings.index.live.get(self._session_id)
-        async with self._long_wait() if self._bindings.unreleased.must_release(self._session_id) else nullcontext():
+        previous = self._registry.index.live.get(self._session_id)
+        async with self._long_wait() if self._registry.releases.must_release(self._session_id) else nullcontext():
             try:
                 await self._commit(request)
             except (Rejected, Unavailable) as refusal:

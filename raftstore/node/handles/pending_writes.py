@@ -24,7 +24,7 @@ from raftstore.node.requests.admission import Admission
 _UNDECIDED = (OutcomeUnknown, asyncio.CancelledError)
 
 
-class UndecidedWrites:
+class PendingWrites:
     """Those of one node. Only the node's event loop uses it."""
 
     def __init__(self, runtime: Admission) -> None:

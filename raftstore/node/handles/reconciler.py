@@ -3,10 +3,10 @@
 An event is only a hint to look at a session now. No path has to remember a retry, because a session stays noted, and is
 looked at periodically, until it has a handle or needs none. So the cost depends on those sessions, and not on all.
 
-**The review adds no way to own a session.** An offer ends in `TakeUp`, which asks `next_step` again in the session's
-turn. `../serving/lease_regained.py` explains why a restore is safe: this node holds its lease, its replica names this
-process as the one that bound the session, and no proposal that gives it up is undecided. Reading those facts and
-restoring happen in one iteration of the node's loop. The other steps only take something away.
+**The reconciler adds no way to own a session.** An offer ends in `Adoption`, which asks `next_step` again in the
+session's turn. `../serving/lease_regained.py` explains why a restore is safe: this node holds its lease, its replica
+names this process as the one that bound the session, and no proposal that gives it up is undecided. Reading those facts
+and restoring happen in one iteration of the node's loop. The other steps only take something away.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from raftstore.host.handle import DETACHED, WORKER_LOST
 from raftstore.node.handles.arrivals import Arrivals
 from raftstore.node.handles.entries import HandleEntry, HandleIndex, renews
 from raftstore.node.handles.origins import Origins
-from raftstore.node.handles.pending_writes import UndecidedWrites
-from raftstore.node.handles.release import Unreleased
+from raftstore.node.handles.pending_writes import PendingWrites
+from raftstore.node.handles.release import HandleReleases
 from raftstore.node.handles.writes import HandleWrites
 from raftstore.node.requests.overload import why_not_taken
 from raftstore.node.requests.scans import living, living_sessions
@@ -39,9 +39,9 @@ from raftstore.ownership.transitions import standing
 from raftstore.protocol import ops
 from raftstore.system.backlog import Backlog, run_in_slices
 
-REVIEW_INTERVAL_S = 0.25  # how often a host's node looks at its sessions that have no handle
-REVIEW_BACK_OFF_MS = 5_000  # how long it leaves a session alone after a veto or a refusal, unless something changes
-REVIEW_BACK_OFF_MAX_MS = 60_000  # That time doubles with each further veto, up to this.
+RECONCILE_INTERVAL_S = 0.25  # how often a host's node looks at its sessions that have no handle
+RECONCILE_BACK_OFF_MS = 5_000  # how long it leaves a session alone after a veto or a refusal, unless something changes
+RECONCILE_BACK_OFF_MAX_MS = 60_000  # That time doubles with each further veto, up to this.
 DETACHES_AT_ONCE_MAX = 64  # How many sessions it detaches concurrently. More would delay its workers' deadlines.
 
 # How long a session that was taken over stays attached without a handle, at most a quarter of the reattach window.
@@ -114,7 +114,7 @@ class _Note:
     unused_epoch: int = 0  # the epoch with which the session has arrived. Opening a handle removes the note.
 
 
-class Review:
+class Reconciler:
     """Only the node's event loop uses it."""
 
     def __init__(
@@ -123,17 +123,17 @@ class Review:
         index: HandleIndex,
         origins: Origins,
         arrivals: Arrivals,
-        unreleased: Unreleased,
+        releases: HandleReleases,
         writes: HandleWrites,
-        undecided: UndecidedWrites,
+        pending_writes: PendingWrites,
     ) -> None:
         self._runtime = runtime
         self._index = index
         self._origins = origins
         self._arrivals = arrivals
-        self._unreleased = unreleased
+        self._releases = releases
         self._writes = writes
-        self._undecided = undecided
+        self._pending_writes = pending_writes
         self.unserved_reason = DETACHED  # why a session is detached that the program has not closed
         self._notes: dict[str, _Note] = {}
         self._due: dict[str, None] = {}  # the sessions to look at in the loop's next iteration
@@ -192,10 +192,10 @@ class Review:
     def back_off(self, session_id: str) -> None:
         """Leave a session alone for a while, because another attempt would most likely fail too."""
         note = self._note(session_id)
-        note.rests_for_veto = self._unreleased.must_release(session_id)
-        rest_ms = min(REVIEW_BACK_OFF_MS * 2**note.vetoes, REVIEW_BACK_OFF_MAX_MS)
+        note.rests_for_veto = self._releases.must_release(session_id)
+        rest_ms = min(RECONCILE_BACK_OFF_MS * 2**note.vetoes, RECONCILE_BACK_OFF_MAX_MS)
         note.rests_until_ns = self._runtime.clock.now_ns() + rest_ms * 1_000_000
-        if note.rests_for_veto and rest_ms < REVIEW_BACK_OFF_MAX_MS:
+        if note.rests_for_veto and rest_ms < RECONCILE_BACK_OFF_MAX_MS:
             note.vetoes += 1
 
     def expect_retry(self, session_id: str) -> None:
@@ -230,28 +230,28 @@ class Review:
     def _look_soon(self, session_id: str) -> None:
         """Not now, because an entry may be half applied."""
         if not self._due:
-            asyncio.get_running_loop().call_soon(self._review_due)
+            asyncio.get_running_loop().call_soon(self._reconcile_due)
         self._due[session_id] = None
 
-    def _review_due(self) -> None:
+    def _reconcile_due(self) -> None:
         due, self._due = self._due, {}
-        run_in_slices(due, self._review, lambda: None)
+        run_in_slices(due, self._reconcile, lambda: None)
 
     def _plan_round(self) -> None:
         if not self._is_planned and self._notes and not self._runtime.core.is_stopping:
             self._is_planned = True
-            asyncio.get_running_loop().call_later(REVIEW_INTERVAL_S, self._begin_round)
+            asyncio.get_running_loop().call_later(RECONCILE_INTERVAL_S, self._begin_round)
 
     def _begin_round(self) -> None:
-        run_in_slices(list(self._notes) if self._has_lease() else (), self._review_in_round, self._end_round)
+        run_in_slices(list(self._notes) if self._has_lease() else (), self._reconcile_in_round, self._end_round)
 
-    def _review_in_round(self, session_id: str) -> None:
+    def _reconcile_in_round(self, session_id: str) -> None:
         """Skip the sessions that certainly wait. After a failure there are thousands, and gathering facts is slow."""
         note = self._notes.get(session_id)
         if note is None or self._is_in_progress(session_id):
             return
         if self._arrivals.has_takers or not self._is_in_grace(note):
-            self._review(session_id)
+            self._reconcile(session_id)
 
     def _end_round(self) -> None:
         self._is_planned = False
@@ -275,7 +275,7 @@ class Review:
             is_callers=self._origins.is_callers(session_id),
             is_closed=self._index.why_closed(session_id) is not None,
             is_awaited=self._arrivals.has_takers and self._may_have_client(record),
-            is_unreleased=self._unreleased.must_release(session_id),
+            is_unreleased=self._releases.must_release(session_id),
             is_just_taken_over=note is not None and self._is_in_grace(note),
         )
 
@@ -315,7 +315,7 @@ class Review:
     def _rests(self, session_id: str, note: _Note) -> bool:
         if self._index.why_closed(session_id) is not None:
             return False
-        if note.rests_for_veto and not self._unreleased.must_release(session_id):
+        if note.rests_for_veto and not self._releases.must_release(session_id):
             return False
         return self._runtime.clock.now_ns() < note.rests_until_ns
 
@@ -327,7 +327,7 @@ class Review:
         return self._has_lease() and why_not_taken(self._runtime.core) is None
 
     # --- the steps ----------------------------------------------------------------------------------------------------
-    def _review(self, session_id: str) -> None:
+    def _reconcile(self, session_id: str) -> None:
         note = self._notes.get(session_id)
         record = None if note is None else living(self._runtime, session_id, self._runtime.node_id)
         if note is None or record is None or session_id in self._index.live:
@@ -348,7 +348,7 @@ class Review:
             return True
         if not self._origins.is_callers(session_id) or session_id in runtime.owned:
             return False
-        is_undecided = runtime.owned.is_giving_up(session_id) or runtime.comeback.is_late(record)
+        is_undecided = runtime.owned.is_giving_up(session_id) or runtime.lease_regained.is_late(record)
         return not is_undecided and not runtime.application.follows_gaps()
 
     def _take(self, step: Step, record: SessionRecord, note: _Note) -> None:
@@ -364,7 +364,7 @@ class Review:
                 self._arrivals.offer(session_id)
             case Step.RELEASE:
                 if note.rests_for_veto:  # The first rest gives the caller that has met the veto time to retry.
-                    self._unreleased.repeat(session_id)
+                    self._releases.repeat(session_id)
                 self.back_off(session_id)
 
     def _restore(self, record: SessionRecord) -> None:
@@ -395,7 +395,7 @@ class Review:
         return renews(note.keep_alive, record) and self._writes.ttl_for_window_ms(record) is not None
 
     def _is_to_be_detached(self, session_id: str) -> bool:
-        is_changing = self._runtime.owned.is_giving_up(session_id) or self._undecided.in_flight(session_id)
+        is_changing = self._runtime.owned.is_giving_up(session_id) or self._pending_writes.in_flight(session_id)
         return self._can_act() and not is_changing and self.step_in_turn(session_id) is Step.DETACH
 
     def _detach_reason(self, session_id: str) -> str:

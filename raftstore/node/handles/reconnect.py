@@ -115,7 +115,7 @@ class Reconnect(Binder):
         if self._has_given_way or self._has_begun or owner == runtime.node_id or lease_left_ms(runtime, owner):
             return 0
         self._has_given_way = True
-        if owner not in runtime.machine.nodes or len(self._bindings.calls_by_session) > slots.HAND_OVER_SLOTS_MAX:
+        if owner not in runtime.machine.nodes or len(self._registry.calls_by_session) > slots.HAND_OVER_SLOTS_MAX:
             return 0
         ended_ms = min(now_ms, runtime.machine.nodes[owner].lease_until_ms)
         longest_wait_ms = runtime.core.config.timing.short_lease_ms or lease_length_ms(runtime.machine.params)
@@ -139,7 +139,7 @@ class Reconnect(Binder):
         self._check_race(record, is_stale=stale is not None)
         if self._verified.expected_value not in (None, record.value or b""):
             if self._has_begun and record.owner == self._node.node_id:
-                self._bindings.review.expect_retry(self._session_id)
+                self._registry.reconciler.expect_retry(self._session_id)
             detail = "the session's value is not the one that you verified; get the session, and verify it again"
             raise Rejected(Reason.VERSION_MISMATCH, to_session(swept), detail=detail)
 
@@ -153,7 +153,7 @@ class Reconnect(Binder):
         if self._seen is None:
             may_continue = self._token is None or self._verified.epoch in (None, record.epoch)
         elif self._seen != spent:
-            may_continue = self._token is None and self._bindings.own_reconnects.explains(record, self._seen)
+            may_continue = self._token is None and self._registry.own_reconnects.explains(record, self._seen)
         else:
             may_continue = True
         if is_stale or not may_continue:
@@ -181,7 +181,7 @@ class Reconnect(Binder):
             return None
         if await self._release_previous(request):
             return None
-        with nullcontext() if self._value is None else self._bindings.undecided.noting_doubt(request):
+        with nullcontext() if self._value is None else self._registry.pending_writes.noting_doubt(request):
             return await self._commit(request)
 
     def _taking(self, record: SessionRecord, release: Released) -> Request:
@@ -206,5 +206,5 @@ class Reconnect(Binder):
             return None
         if self._asked_ttl_ms is not None:
             return self._asked_ttl_ms
-        ttl_ms = self._bindings.keep_alive.ttl_ms(self._holder)
+        ttl_ms = self._registry.keep_alive.ttl_ms(self._holder)
         return ttl_ms if renews(self._holder.keep_alive, record) and extends(self._runtime, record, ttl_ms) else None

@@ -12,15 +12,15 @@ from raftstore.core.replica import LATE_COMMIT
 from raftstore.host.handle import REPLACED, WORKER_LOST
 from raftstore.host.slots import Slots
 from raftstore.node.handles.arrivals import Arrivals
-from raftstore.node.handles.backoff import Sleepers
+from raftstore.node.handles.backoff import Backoff
 from raftstore.node.handles.entries import HandleEntry, HandleIndex, Holder
 from raftstore.node.handles.origins import Origins
 from raftstore.node.handles.own_reconnects import OwnReconnects
-from raftstore.node.handles.pending_writes import UndecidedWrites
+from raftstore.node.handles.pending_writes import PendingWrites
 from raftstore.node.handles.recent_connects import RecentConnects
-from raftstore.node.handles.reconciler import Review
+from raftstore.node.handles.reconciler import Reconciler
 from raftstore.node.handles.refusals import RefusalLog
-from raftstore.node.handles.release import Release, Unreleased
+from raftstore.node.handles.release import HandleReleases, Release
 from raftstore.node.handles.statistics import HostStatistics
 from raftstore.node.handles.ttl import Expiries, KeepAlive
 from raftstore.node.handles.writes import HandleWrites, is_same_binding
@@ -36,7 +36,7 @@ from raftstore.types import Reason
 _SESSION_AT = FIELDS.index("session_id")
 
 
-class Bindings:
+class HandleRegistry:
     """The handles of one node. The methods run on the node's event loop, unless they say otherwise."""
 
     def __init__(self, runtime: ServingNode) -> None:
@@ -44,18 +44,20 @@ class Bindings:
         self.is_used = False  # whether the node has a host, or has had a worker
         self.has_workers = False  # whether it has had a worker
         self.index = index = HandleIndex(runtime)
-        self.undecided = UndecidedWrites(runtime)
-        self.sleepers = Sleepers(runtime)
-        self.writes = writes = HandleWrites(runtime, index, self.undecided, self.sleepers, self.end)
-        self.unreleased = Unreleased(runtime, index, writes)
+        self.pending_writes = PendingWrites(runtime)
+        self.backoff = Backoff(runtime)
+        self.writes = writes = HandleWrites(runtime, index, self.pending_writes, self.backoff, self.end)
+        self.releases = HandleReleases(runtime, index, writes)
         self.keep_alive = KeepAlive(runtime, index, writes)
         self._expiries = Expiries(runtime, index, self.end)
         self.origins = Origins(runtime)
         self.arrivals = Arrivals(runtime, index)
-        self.review = Review(runtime, index, self.origins, self.arrivals, self.unreleased, writes, self.undecided)
-        self.arrivals.on_first_taker = self.review.look_at_all
-        self.writes.on_dropped = self.review.look
-        self.unreleased.on_settled = self._settled
+        self.reconciler = Reconciler(
+            runtime, index, self.origins, self.arrivals, self.releases, writes, self.pending_writes
+        )
+        self.arrivals.on_first_taker = self.reconciler.look_at_all
+        self.writes.on_dropped = self.reconciler.look
+        self.releases.on_settled = self._settled
         self.refusals = RefusalLog(runtime)
         self.statistics = HostStatistics(runtime.clock)
         self._host: Holder | None = None
@@ -77,10 +79,10 @@ class Bindings:
         self.runtime.application.admit("host")
         self._host = host
         self._serve(node, release)
-        if takes_arrivals:  # before the review begins, which would otherwise detach what it should offer
+        if takes_arrivals:  # before the reconciler begins, which would otherwise detach what it should offer
             self.arrivals.add_taker(host)
         if self.runtime.is_open:
-            self.runtime.post(self._begin_review)
+            self.runtime.post(self._start_reconciler)
         else:
             self.origins.begin_with_host()
 
@@ -89,19 +91,19 @@ class Bindings:
         self.runtime.application.admit("workers")
         self.has_workers = True
         self.workers[worker] = None
-        self.review.unserved_reason = WORKER_LOST
+        self.reconciler.unserved_reason = WORKER_LOST
         self._serve(node, release)
         if not self.origins.has_host:
-            self._begin_review()
+            self._start_reconciler()
 
     def _serve(self, node: NodeApi, release: Release | None) -> None:
         self.writes.node = node
-        self.unreleased.on_release = release
+        self.releases.on_release = release
         self.is_used = True
 
-    def _begin_review(self) -> None:
+    def _start_reconciler(self) -> None:
         self.origins.begin_with_host()
-        self.review.look_at_all()
+        self.reconciler.look_at_all()
 
     def note_binding(self, request: Request, record: SessionRecord, is_awaited: bool) -> None:
         """Record whose binding this process has just committed. `is_awaited` is false if its caller has given up."""
@@ -120,7 +122,7 @@ class Bindings:
         if not is_awaited and not is_callers:
             if not request.is_upkeep:  # A login's client was told to retry. Nobody retries the node's own work.
                 self.index.close(record, LATE_COMMIT)
-            self.review.look(session_id)
+            self.reconciler.look(session_id)
 
     def _fence_caller(self, record: SessionRecord) -> None:
         """Tell a low-level caller that its epoch is over, if a binding for a handle has raised it."""
@@ -143,10 +145,10 @@ class Bindings:
         owned.before_grant, owned.on_removal = self._granted, self._removed
         owned.on_earlier_expiry = self._shortened
         self.end(session_id, REPLACED)
-        vetoed = self.unreleased.supersede(session_id)
+        vetoed = self.releases.supersede(session_id)
         entry = HandleEntry(session_id, holder.make_handle(to_session(record)), holder, record, ttl_ms, vetoed)
         self.index.live[session_id] = entry
-        self.review.forget(session_id)
+        self.reconciler.forget(session_id)
         if session_id not in owned:  # The watchdog's thread removed it a moment before it could find this handle.
             self._removed((session_id,), LOOP_STALLED)
         self.keep_alive.begin(entry)
@@ -234,19 +236,19 @@ class Bindings:
         if self.index.live.get(session_id) is entry:
             self.statistics.count_end(entry.handle.reason)
             self._expiries.cancel(session_id)
-            self.unreleased.add(entry)
+            self.releases.add(entry)
             self.keep_alive.note_ended(entry)
-            self.review.note_ended(entry)
+            self.reconciler.note_ended(entry)
 
     def _settled(self, session_id: str) -> None:
         self.keep_alive.review(session_id)
-        self.review.look(session_id)
+        self.reconciler.look(session_id)
 
     def note_events(self, events: Sequence[Event]) -> None:
         """Take the events of an entry that was just applied."""
-        self.sleepers.note(events)
+        self.backoff.note(events)
         if self.origins.has_host:
-            self.review.note_events(events)
+            self.reconciler.note_events(events)
         for notes in (self.origins.notes, self.index.closed):
             for event in events if notes else ():
                 notes.review(event[_SESSION_AT])
@@ -255,9 +257,9 @@ class Bindings:
 
     def tick(self) -> None:
         """Do the periodic work."""
-        self.unreleased.tick()
+        self.releases.tick()
         self.writes.tick()
-        self.undecided.tick()
+        self.pending_writes.tick()
         self.index.logouts.prune()
         self.index.closed.prune()
         self.origins.notes.prune()
@@ -267,11 +269,11 @@ class Bindings:
     async def stop(self, within_ms: int, until_ns: int) -> bool:
         """Stop the background work, because the node is stopping. Returns whether all `on_release` calls finished.
 
-        The times are those of `Unreleased.stop`.
+        The times are those of `HandleReleases.stop`.
         """
         if not self.is_used:
             return True
-        self.review.stop()
+        self.reconciler.stop()
         self.arrivals.stop()
         async for session_id in backlog.in_slices(list(self.index.live)):
             self.end(session_id, Reason.NODE_STOPPING)
@@ -279,4 +281,4 @@ class Bindings:
         self.refusals.end_period()
         for worker in list(self.workers):
             await worker.wait_stopped()
-        return await self.unreleased.stop(within_ms, until_ns)
+        return await self.releases.stop(within_ms, until_ns)

@@ -53,7 +53,7 @@ CALL_WAITS_FOR_RELEASES = 2  # A call waits for `on_release` for at most this ma
 Release = Callable[[Any], Awaitable[object]]  # releases a handle, and returns its last value
 
 
-class Unreleased:
+class HandleReleases:
     """Takes each ended handle of one node through its states. Only the node's event loop uses it."""
 
     on_settled: Callable[[str], None]  # gets the id of each session whose handle is no longer in the way
@@ -256,11 +256,11 @@ class Unreleased:
 
     # --- requesting a release --------------------------------------------------------------------------------------
     async def release(
-        self, session_id: str, left_ms: int = 0, *, is_patient: bool = False, lends: bool = False
+        self, session_id: str, left_ms: int = 0, *, is_background: bool = False, lends: bool = False
     ) -> None:
         """Return when the program has released the session's ended handle, and its last value is saved.
 
-        The callback keeps its place behind others for as long as they make progress. Unless `is_patient`, this waits
+        The callback keeps its place behind others for as long as they make progress. Unless `is_background`, this waits
         for only as long as one other callback and its own may take. The write may take `left_ms`, and at least
         `timing.op_timeout_ms`. Raises what the callback raises, TimeoutError, or LastValueNotSavedError.
 
@@ -272,7 +272,7 @@ class Unreleased:
         entry.waiters += 1
         try:
             if entry.state in UNCONFIRMED:
-                async with asyncio.timeout(None if is_patient else CALL_WAITS_FOR_RELEASES * dispatch.RELEASE_MAX_S):
+                async with asyncio.timeout(None if is_background else CALL_WAITS_FOR_RELEASES * dispatch.RELEASE_MAX_S):
                     with entry.holder.release_window.measuring(session_id):
                         await self._run_callback(entry)
             if entry.state is State.UNSAVED and not lends:
@@ -289,7 +289,7 @@ class Unreleased:
         """
         fences = self._runtime.owned.fences
         try:
-            await self.release(session_id, left_ms, is_patient=True)
+            await self.release(session_id, left_ms, is_background=True)
         except LastValueNotSavedError as problem:
             if self._runtime.owned.fences != fences:
                 raise Unavailable(Reason.LEASE_LOST, str(problem)) from None

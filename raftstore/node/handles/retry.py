@@ -20,21 +20,21 @@ from raftstore.protocol import ops
 from raftstore.types import Reason
 
 if TYPE_CHECKING:
-    from raftstore.node.handles.registry import Bindings
+    from raftstore.node.handles.registry import HandleRegistry
 
 
 QueueFor = Callable[[Slot, int, Rank], Awaitable[None]]  # waits for a slot, as `Slot.take` does
 
 
-class PatientCall[T](Claim[T]):
+class RetryingCall[T](Claim[T]):
     """One call on the node's event loop. It waits out elections and the leases of lost owners until it times out."""
 
-    def __init__(self, node: NodeApi, bindings: Bindings, request: HandOverRequest, queue_for: QueueFor) -> None:
+    def __init__(self, node: NodeApi, registry: HandleRegistry, request: HandOverRequest, queue_for: QueueFor) -> None:
         super().__init__(node, request)
-        self._bindings = bindings
+        self._registry = registry
         self._queue_for = queue_for
         self._nonce = request.nonce
-        self._slot = Slot(bindings.slots)
+        self._slot = Slot(registry.slots)
         self._reserve_ms = 0  # With less time left, a hand-over would probably only disconnect the client.
         self._owners_refusal: Rejected | None = None
 
@@ -93,7 +93,7 @@ class PatientCall[T](Claim[T]):
 
         A veto gives the same error as at the owner, because a client that is sent there would be refused again.
         """
-        at_owner = Slot(self._bindings.slots_by_owner[record.owner])
+        at_owner = Slot(self._registry.slots_by_owner[record.owner])
         async with self._long_wait():
             try:
                 await self._queue_for(at_owner, self._left_ms(), Rank.BIND)
@@ -112,8 +112,8 @@ class PatientCall[T](Claim[T]):
                 at_owner.give_back()
 
     async def _sleep(self, attempts: int) -> None:
-        sleepers = self._bindings.sleepers
-        await sleepers.sleep(self._session_id, sleepers.blocker_of(self._record()), attempts, self._left_ms())
+        backoff = self._registry.backoff
+        await backoff.sleep(self._session_id, backoff.blocker_of(self._record()), attempts, self._left_ms())
 
     async def _read(self, left_ms: int) -> SessionRecord | None:
         """Return the session after a linearizable read.
@@ -184,7 +184,7 @@ class PatientCall[T](Claim[T]):
         return self._node._requests.make(op, (self._session_id, *fields), self._left_ms())
 
     async def _commit(self, request: Request) -> SessionRecord:
-        record = await self._propose(self._bindings.writes.commit(request))
+        record = await self._propose(self._registry.writes.commit(request))
         self._has_begun = True
         return record
 

@@ -25,9 +25,9 @@ from raftstore.core.proposals import Answer, Request, Ticket
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Rejected, Unavailable
 from raftstore.host.callbacks import refuse_inside_release
 from raftstore.host.handle import AFTER_CLOSE, DETACHED, LOGOUT, BaseHandle
-from raftstore.node.handles.backoff import Sleepers, may_recover
+from raftstore.node.handles.backoff import Backoff, may_recover
 from raftstore.node.handles.entries import HandleEntry, HandleIndex, renews
-from raftstore.node.handles.pending_writes import UndecidedWrites
+from raftstore.node.handles.pending_writes import PendingWrites
 from raftstore.node.handles.states import SETTLED, Logout, State
 from raftstore.node.handles.timeouts import CallTime
 from raftstore.node.handles.write_queue import Save, WriteQueue
@@ -98,14 +98,14 @@ class HandleWrites:
         self,
         runtime: ServingNode,
         index: HandleIndex,
-        undecided: UndecidedWrites,
-        sleepers: Sleepers,
+        pending_writes: PendingWrites,
+        backoff: Backoff,
         end: Callable[[str, str], object],
     ) -> None:
         self._runtime = runtime
         self._index = index
-        self._undecided = undecided
-        self._sleepers = sleepers
+        self._pending_writes = pending_writes
+        self._backoff = backoff
         self._end = end
         self._creates: dict[Ticket, None] = {}  # those in flight
 
@@ -277,7 +277,7 @@ class HandleWrites:
         """Return whether the session's value is the handle's last one already, and no write can still replace it."""
         record = self._record_for_last_value(entry)
         is_stored = record is not None and record.value == entry.last_value
-        return is_stored and not self._undecided.may_commit(entry.session_id)
+        return is_stored and not self._pending_writes.may_commit(entry.session_id)
 
     def value_to_keep(self, entry: HandleEntry) -> KeptValue | None:
         """Return the handle's last value as the node's next process needs it, or None if it can no longer be saved."""
@@ -308,7 +308,7 @@ class HandleWrites:
         return request
 
     def drop(self, entry: HandleEntry) -> None:
-        """End a handle that the program does not want. The review then detaches its session."""
+        """End a handle that the program does not want. The reconciler then detaches its session."""
         record = self._record_of(entry)
         if record is not None:
             self._end(entry.session_id, DETACHED)
@@ -384,7 +384,7 @@ class HandleWrites:
         record = self._index.own_record_of(entry)
         if record is None or not entry.is_in_release:
             return False
-        return record.state == ATTACHED and self._runtime.comeback.is_late(record)
+        return record.state == ATTACHED and self._runtime.lease_regained.is_late(record)
 
     # --- one write -------------------------------------------------------------------------------------------------
     async def _write(
@@ -415,7 +415,7 @@ class HandleWrites:
             return
 
     async def _sleep(self, entry: HandleEntry, attempts: int, time: CallTime) -> None:
-        await self._sleepers.sleep(entry.session_id, self._sleepers.blocker_of(None), attempts, time.left_ms)
+        await self._backoff.sleep(entry.session_id, self._backoff.blocker_of(None), attempts, time.left_ms)
 
     def _request(
         self, entry: HandleEntry, record: SessionRecord, op: ops.Operation, fields: tuple[Any, ...], time: CallTime
@@ -456,7 +456,7 @@ class HandleWrites:
         answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
         ticket = Ticket(request, partial(settle, answered))
         proposal = self._submit(ticket, answered)
-        return await (self._undecided.track(ticket, proposal) if request.op.is_write else proposal)
+        return await (self._pending_writes.track(ticket, proposal) if request.op.is_write else proposal)
 
     async def _submit(self, ticket: Ticket, answered: asyncio.Future[Answer]) -> Answer:
         runtime = self._runtime

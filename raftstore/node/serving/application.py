@@ -89,10 +89,10 @@ class Application:
     def end(self, session_id: str, reason: str) -> None:
         """Do the part of a release that needs no waiting."""
 
-    async def release(self, session_id: str, *, is_patient: bool, lends: bool = False) -> bool:
+    async def release(self, session_id: str, *, is_background: bool, lends: bool = False) -> bool:
         """Return when the program has released the session. Raises an exception if it has not.
 
-        If `is_patient`, no caller is waiting, so it may wait for its turn while other releases make progress. The
+        If `is_background`, no caller is waiting, so it may wait for its turn while other releases make progress. The
         result is whether the release stands in for `on_fenced`. If it `lends`, it leaves the last value unsaved.
         """
         return False
@@ -132,7 +132,7 @@ class Application:
         return False
 
     def is_hosts(self, session_id: str) -> bool:
-        """Return whether the host's review decides about the session's binding, instead of the low-level callbacks."""
+        """Return whether the host's reconciler decides about the session's binding, instead of the low-level callbacks."""
         return False
 
     def look_at_all(self) -> None:
@@ -161,15 +161,15 @@ class CallbackApplication(Application):
         async with self._window.room(session_id, within_s) as has_room:
             yield has_room and (within_s is not None or await self._pacer.wait())
 
-    async def release(self, session_id: str, *, is_patient: bool, lends: bool = False) -> bool:
+    async def release(self, session_id: str, *, is_background: bool, lends: bool = False) -> bool:
         if not self._dispatcher.on_release:
             return False
         record = self._runtime.machine.sessions.get(session_id)
         session = None if record is None else to_session(record)
         is_admitted = session_id in self._window
-        occasion = Occasion.STOP if is_admitted and is_patient and self._runtime.core.is_stopping else Occasion.OTHER
+        occasion = Occasion.STOP if is_admitted and is_background and self._runtime.core.is_stopping else Occasion.OTHER
         with self._window.measuring(session_id):
-            await self._dispatcher.release(session, is_patient=is_patient, occasion=occasion)
+            await self._dispatcher.release(session, is_background=is_background, occasion=occasion)
         return True
 
     def accept(self, sessions: Sequence[Session]) -> None:
@@ -251,9 +251,9 @@ class Applications(Application):
     def end(self, session_id: str, reason: str) -> None:
         self.handles.end(session_id, reason)
 
-    async def release(self, session_id: str, *, is_patient: bool, lends: bool = False) -> bool:
-        await self.handles.release(session_id, is_patient=is_patient, lends=lends)
-        return await self._callbacks.release(session_id, is_patient=is_patient)
+    async def release(self, session_id: str, *, is_background: bool, lends: bool = False) -> bool:
+        await self.handles.release(session_id, is_background=is_background, lends=lends)
+        return await self._callbacks.release(session_id, is_background=is_background)
 
     def lend_last_value(self, session_id: str) -> bytes | None:
         return self.handles.lend_last_value(session_id)

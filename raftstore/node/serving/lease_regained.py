@@ -30,7 +30,7 @@ from raftstore.ownership.transitions import standing
 UNDECIDED_AGAIN_S = 0.05  # how often to recheck a session that the node was giving up when it could have come back
 
 
-class Comeback:
+class LeaseRegained:
     """Reports the sessions that are still here after each gap in the lease. Only the node's event loop uses it."""
 
     def __init__(self, runtime: Admission, application: Application, assigned: Callable[[SessionRecord], None]) -> None:

@@ -186,12 +186,12 @@ class Releases:
             self._open_releases.begin_releasing(session_id)
         reason = MOVED if request.op is ops.freeze else request.field("reason")
         reason = self._application.why_lapsed(session_id) or reason
-        is_patient = request.op is ops.freeze and request.field("reason") == "DRAIN"
+        is_background = request.op is ops.freeze and request.field("reason") == "DRAIN"
         runtime.core.owned.begin_release(session_id, reason)
         try:
             with self._writes_noted(session_id, request.is_own_version) as release:
                 self._application.end(session_id, reason)
-                await self._release(session_id, is_patient, lends=is_hand_over)
+                await self._release(session_id, is_background, lends=is_hand_over)
                 stop_timer()
                 await self._promises.wait_for(request)
                 version = await release.version_after_writes(request.field("expected_version"))
@@ -239,7 +239,7 @@ class Releases:
     def _lock(self, session_id: str) -> asyncio.Lock:
         return self._locks.setdefault(session_id, asyncio.Lock())
 
-    async def _release(self, session_id: str, is_patient: bool, lends: bool = False) -> bool:
+    async def _release(self, session_id: str, is_background: bool, lends: bool = False) -> bool:
         """Return when the application has released the session, and whether that stands in for `on_fenced`.
 
         The application is asked even if this node is not currently acting for the session. The node may have briefly
@@ -248,7 +248,7 @@ class Releases:
         if session_id in self._released_for_good:
             return False
         try:
-            is_notified = await self._application.release(session_id, is_patient=is_patient, lends=lends)
+            is_notified = await self._application.release(session_id, is_background=is_background, lends=lends)
         except Exception as problem:
             raise self.failure(session_id, problem) from None
         if is_notified:  # Otherwise `on_fenced` reports the loss, unless the cluster rejects the operation.
@@ -303,7 +303,7 @@ class Releases:
             owned.begin_release(session_id, reason)
             with self._writes_noted(session_id, follows_any_write=False):
                 self._application.end(session_id, reason)
-                is_notified = await self._release(session_id, is_patient=True)
+                is_notified = await self._release(session_id, is_background=True)
             if is_notified:
                 owned.revoke(session_id)  # The application needs no further notification about it.
             self._released_for_good.add(session_id)

@@ -20,7 +20,7 @@ from raftstore.node.requests.ungated import why_held
 from raftstore.node.serving.application import Applications
 from raftstore.node.serving.attached_gateway import AttachedGateway
 from raftstore.node.serving.kept_values import KeptValues
-from raftstore.node.serving.lease_regained import Comeback
+from raftstore.node.serving.lease_regained import LeaseRegained
 from raftstore.node.serving.open_releases import OpenReleases
 from raftstore.node.serving.promises import PROMISED, Promises
 from raftstore.node.serving.releases import Releases
@@ -56,7 +56,7 @@ class ServingNode(Admission):
         self.open_releases = OpenReleases(self, self.application)
         self.releases = Releases(self, self.application, self.promises, self.open_releases)
         self.give_up = self.releases.give_up
-        self.comeback = Comeback(self, self.application, self.assigned)
+        self.lease_regained = LeaseRegained(self, self.application, self.assigned)
         self.turns = SessionTurns()
         self.kept_values = KeptValues(self, self.turns)
 
@@ -114,7 +114,7 @@ class ServingNode(Admission):
             self.answers_ready()  # A caller must learn that it has a session before it learns that it has lost it.
             self._notify_fenced(lost, reason)
             if reason in (LOOP_STALLED, TTL_EXPIRED):
-                self._loop.call_soon(self.comeback.note_lost, lost, reason)
+                self._loop.call_soon(self.lease_regained.note_lost, lost, reason)
 
     def _notify_fenced(self, lost: Sequence[tuple[str, int]], reason: str) -> None:
         """Log and deliver the loss of sessions. Any thread may call this."""
@@ -158,7 +158,7 @@ class ServingNode(Admission):
         self.report("LATE_COMMIT", f"{op_id}: {record.session_id} was bound after its caller gave up")
         if self.application.is_hosts(record.session_id):
             return
-        self.comeback.note_late(record)
+        self.lease_regained.note_late(record)
 
         def decide(confirmed: bool) -> None:
             self.post(lambda: self._decide_late(record, confirmed))
@@ -193,7 +193,7 @@ class ServingNode(Admission):
         core = self.core
         if confirmed:
             if core.stopped is None and core.replica.confirm(record):
-                self.comeback.note_accepted(record)
+                self.lease_regained.note_accepted(record)
                 return
             if record.session_id not in core.owned:  # Otherwise a newer binding owns it under the same epoch.
                 self.fenced([(record.session_id, record.epoch)], LATE_COMMIT)

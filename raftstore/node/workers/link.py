@@ -157,7 +157,7 @@ class WorkerLink(Lines):
         if number is not None:
             self._queues.add_write(number, start)
         else:
-            request["timeout_ms"] = request.get("timeout_ms") or self._worker.bindings.writes.default_timeout_ms()
+            request["timeout_ms"] = request.get("timeout_ms") or self._worker.registry.writes.default_timeout_ms()
             self._queues.add_new_call(
                 request["timeout_ms"], start, partial(self._refuse_late, request), is_read=op in READS
             )
@@ -265,7 +265,7 @@ class WorkerLink(Lines):
 
     async def _get(self, request: Message) -> Message:
         session = await self._worker.get(_required(request, "session_id"), request.get("timeout_ms"))
-        age_ms = self._worker.bindings.recent_connects.age_ms(session.session_id)
+        age_ms = self._worker.registry.recent_connects.age_ms(session.session_id)
         return {"session": shown(session), "connected_ms_ago": age_ms, "seen": seen_proofs(session)}
 
     async def _sessions(self, request: Message) -> Message:
@@ -295,13 +295,13 @@ class WorkerLink(Lines):
         if value is None:
             raise InvalidArgument("value", "is missing")
         handle = self._worker.require(_number_of(request))
-        await self._worker.bindings.writes.save(handle, value, request.get("timeout_ms"))
+        await self._worker.registry.writes.save(handle, value, request.get("timeout_ms"))
         return {"session": shown(handle.session)}
 
     async def _close(self, request: Message) -> Message:
         handle = self._worker.find(_number_of(request))
         if handle is not None:
-            await self._worker.bindings.writes.close(handle)
+            await self._worker.registry.writes.close(handle)
         return {}
 
     async def _logout(self, request: Message) -> Message:

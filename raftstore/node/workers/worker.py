@@ -42,7 +42,7 @@ class RemoteHandle(BaseHandle):
     """The node's copy of a handle that a worker has."""
 
     def __init__(self, worker: RemoteWorker, number: int, session: Session) -> None:
-        super().__init__(session, worker.bindings.runtime.owned.owns, worker.bindings.writes)
+        super().__init__(session, worker.registry.runtime.owned.owns, worker.registry.writes)
         self.worker = worker
         self.number = number
         self.is_unwanted = False  # whether it became ready only after the worker had left or disconnected
@@ -78,7 +78,7 @@ class RemoteWorker(HandleHolder):
         keep_alive: bool | None,
         arrivals: bool,
     ) -> None:
-        super().__init__(node, node._runtime.bindings, ttl_ms, keep_alive)
+        super().__init__(node, node._runtime.registry, ttl_ms, keep_alive)
         self._send = send
         self._name = f"a worker of {self.requests.asked_by}" + (f" (process {pid})" if pid else "")
         self._losses = 0  # how many calls of `lose` are still going through their handles
@@ -96,8 +96,8 @@ class RemoteWorker(HandleHolder):
         self._is_send_scheduled = False
         self._lost: dict[int, HandleEntry] = {}  # handles that the node gave up on, until the worker has answered
         self._logouts: OrderedDict[int, HandleEntry] = OrderedDict()  # handles whose logout has not succeeded
-        self.bindings.serve_worker(node, self, lambda handle: handle.worker.release(handle))
-        self.bindings.workers_connected += 1
+        self.registry.serve_worker(node, self, lambda handle: handle.worker.release(handle))
+        self.registry.workers_connected += 1
 
     # --- handles ---------------------------------------------------------------------------------------------------
     def make_handle(self, session: Session) -> RemoteHandle:
@@ -138,7 +138,7 @@ class RemoteWorker(HandleHolder):
 
         The node keeps the entry of each handle in `_handles`, because it calls `forget` when it drops one.
         """
-        entry = self.bindings.index.entry_of(handle)
+        entry = self.registry.index.entry_of(handle)
         assert entry is not None
         return entry
 
@@ -165,9 +165,9 @@ class RemoteWorker(HandleHolder):
         """End the session of a handle. After a failure the worker may repeat this, although it has released it."""
         entry = self._logouts.get(number) or self._entry_of(self.require(number))
         try:
-            await self.bindings.writes.logout(entry.handle, timeout_ms)
+            await self.registry.writes.logout(entry.handle, timeout_ms)
         finally:
-            if not self.bindings.index.can_log_out(entry):
+            if not self.registry.index.can_log_out(entry):
                 self._logouts.pop(number, None)
 
     # --- events and deadlines --------------------------------------------------------------------------------------
@@ -175,12 +175,12 @@ class RemoteWorker(HandleHolder):
         """Return a new deadline as a duration in milliseconds, or 0 if any `release` event could not precede it."""
         valid_ms = self._deadline.grant()
         self._is_counted_lost = False
-        is_ending_handles = self.bindings.is_fencing or self._losses  # Read this first: the watchdog may be running.
+        is_ending_handles = self.registry.is_fencing or self._losses  # Read this first: the watchdog may be running.
         self._send_ended()
         if is_ending_handles or self._ended:
             return 0
         if self._wants_arrivals:
-            self.bindings.arrivals.add_taker(self)
+            self.registry.arrivals.add_taker(self)
         return valid_ms
 
     def note_ended(self, handle: RemoteHandle) -> None:
@@ -271,7 +271,7 @@ class RemoteWorker(HandleHolder):
         if number in self._handles:
             self._handles[number].last_value_sent = value
         elif number in self._lost:
-            self.bindings.unreleased.confirm(self._lost[number], value)
+            self.registry.releases.confirm(self._lost[number], value)
         else:
             _log_forgotten(number)
 
@@ -293,13 +293,13 @@ class RemoteWorker(HandleHolder):
         handle.is_released = True
         self._end_here(entry)
         _answer(handle, None)
-        self.bindings.unreleased.confirm(entry, handle.last_value_sent, event)
+        self.registry.releases.confirm(entry, handle.last_value_sent, event)
 
     def fail_release(self, handle: RemoteHandle, problem: str) -> None:
         """Fail the call that waits for this release. The next one asks the worker again."""
         entry = self._entry_of(handle)
         self._end_here(entry)
-        self.bindings.unreleased.note_veto(entry)
+        self.registry.releases.note_veto(entry)
         self._tell(handle)
         handle.is_asked = False
         if handle.answer is None or handle.answer.done():  # No call is waiting that would report it.
@@ -309,7 +309,7 @@ class RemoteWorker(HandleHolder):
     def _end_here(self, entry: HandleEntry) -> None:
         """End the node's copy of a handle."""
         if entry.state is State.LIVE:
-            self.bindings.end(entry.session_id, WORKER_LOST)
+            self.registry.end(entry.session_id, WORKER_LOST)
 
     def forget(self, handle: BaseHandle) -> None:
         number = cast("RemoteHandle", handle).number
@@ -325,7 +325,7 @@ class RemoteWorker(HandleHolder):
         self._wants_arrivals = False
         if self._handles_at_leave is None:
             self._handles_at_leave = len(self._handles)
-        self.bindings.arrivals.remove_taker(self)
+        self.registry.arrivals.remove_taker(self)
 
     def values_in_doubt(self) -> int:
         """Return how many of the worker's last values are waiting here, unless the node can save them right away."""
@@ -333,7 +333,7 @@ class RemoteWorker(HandleHolder):
         if core.stopped is None and core.raft.has_quorum:
             return 0
         queued = sum(handle.last_value_sent is not None for handle in self._handles.values())
-        return queued + self.bindings.unreleased.unsaved_of(self)
+        return queued + self.registry.releases.unsaved_of(self)
 
     def disconnect(self) -> None:
         """Handle a disconnect. That releases nothing, because the worker's deadline may not have passed yet."""
@@ -342,13 +342,13 @@ class RemoteWorker(HandleHolder):
             released = counted(self._handles_at_leave, "session")
             log.info("%s: %s stopped gracefully and released %s", self.node.node_id, self._name, released)
         self._lost.clear()
-        self.bindings.workers_connected -= 1
+        self.registry.workers_connected -= 1
         self.leave()
         self._deadline.watch()
 
     def lose(self) -> None:
         """Take all sessions from the worker, because its deadline has passed. It may ask for a new one afterwards."""
-        self.bindings.arrivals.remove_taker(self)
+        self.registry.arrivals.remove_taker(self)
         cause = "missed its deadline" if self._is_connected else "disconnected"
         lost = 0
 
@@ -360,9 +360,9 @@ class RemoteWorker(HandleHolder):
         def finish() -> None:
             self._losses -= 1
             if not self._is_connected and not self._deadline.may_run:
-                self.bindings.workers.pop(self, None)
+                self.registry.workers.pop(self, None)
             if lost and self._runtime.is_open:
-                self.bindings.workers_lost += not self._is_counted_lost
+                self.registry.workers_lost += not self._is_counted_lost
                 self._is_counted_lost = True
                 log.warning("%s: %s %s and lost %s", self.node.node_id, self._name, cause, counted(lost, "session"))
 

@@ -16,7 +16,7 @@ from jepsen_like.sim.schedules.script import Schedule, Usual
 from jepsen_like.sim.schedules.workers import LEASE_MS, LONG_LEASE, WORKERS, Stage, reload_without_a_quorum
 from raftstore import Reason, Unavailable
 from raftstore.core.proposals import Answer
-from raftstore.node.handles import reconciler as review
+from raftstore.node.handles import reconciler
 from raftstore.protocol import ops
 
 pytestmark = pytest.mark.plain
@@ -67,7 +67,7 @@ def test_a_session_that_an_operator_has_taken_over_must_be_offered():
         worker = start_taker(stage)
         run.until("it has arrived", lambda: worker.arrivals[key] > 0)
 
-    forgets_failovers = attribute(review, "_CLIENT_MAY_STAY", lambda reasons: reasons - {"FAILOVER"})
+    forgets_failovers = attribute(reconciler, "_CLIENT_MAY_STAY", lambda reasons: reasons - {"FAILOVER"})
     assert found_by(takeover, plan=WORKERS) == ()
     [(check, error)] = found_by(takeover, forgets_failovers, plan=WORKERS)
     assert check == "arrivals" and "(FAILOVER)" in error
@@ -80,12 +80,12 @@ def test_an_arrival_that_needs_a_commit_waits_only_while_its_node_is_cut_off():
         run.until("it has noticed", lambda: not stage.distant.process.core.raft.has_quorum)
         worker = start_taker(stage)
         run.wait(WAIT_MS)
-        assert stage.distant.process.runtime.bindings.review._has_lease() and worker.arrivals[key] == 0
+        assert stage.distant.process.runtime.registry.reconciler._has_lease() and worker.arrivals[key] == 0
         heal()
         run.until("it has arrived", lambda: worker.arrivals[key] > 0)
 
     plan = replace(WORKERS, timing=WORKERS.timing | {"lease_ttl_ms": 10_000})
-    never_looks_again = attribute(review.Review, "_begin_round", lambda _: lambda self: None)
+    never_looks_again = attribute(reconciler.Reconciler, "_begin_round", lambda _: lambda self: None)
     assert found_by(worker_during_a_partition, plan=plan) == ()
     assert [check for check, _ in found_by(worker_during_a_partition, never_looks_again, plan)] == ["arrivals"]
 
@@ -121,12 +121,12 @@ def test_a_refused_arrival_must_be_offered_again():
     def refused_arrival(run):
         owner, taker = logged_in(run)
         refused = []
-        with patched(taker.runtime.bindings.writes, "commit", lambda request: refuse(refused.append(request))):
+        with patched(taker.runtime.registry.writes, "commit", lambda request: refuse(refused.append(request))):
             move(run, owner, taker, run.load.clients[0])
             run.until("the arrival is refused", lambda: bool(refused))
         run.wait(WAIT_MS)
 
-    stays_refused = attribute(review.Review, "_begin_round", lambda _: lambda self: None)
+    stays_refused = attribute(reconciler.Reconciler, "_begin_round", lambda _: lambda self: None)
     assert found_by(refused_arrival) == ()
     assert [check for check, _ in found_by(refused_arrival, stays_refused)] == ["arrivals"]
 
@@ -134,14 +134,14 @@ def test_a_refused_arrival_must_be_offered_again():
 def test_a_session_without_a_handle_must_be_detached_in_the_end_if_nobody_takes_arrivals():
     def lost_handle(run):
         owner, _ = logged_in(run)
-        owner.loop.run(owner.runtime.bindings.end, run.load.clients[0].key, "REPLACED")
+        owner.loop.run(owner.runtime.registry.end, run.load.clients[0].key, "REPLACED")
         run.load.require_all_settled([owner])
 
     def checks(defect):
         return [check for check, _ in found_by(lost_handle, defect, replace(PLAN, host=HostSettings(ttl_ms=60_000)))]
 
     assert "arrivals" not in checks(nullcontext)
-    assert "arrivals" in checks(attribute(review.Review, "_review", lambda _: lambda self, session_id: None))
+    assert "arrivals" in checks(attribute(reconciler.Reconciler, "_reconcile", lambda _: lambda self, session_id: None))
 
 
 def test_a_session_that_was_just_taken_over_has_its_grace_period_and_no_more():
@@ -149,22 +149,22 @@ def test_a_session_that_was_just_taken_over_has_its_grace_period_and_no_more():
         return [check for check, _ in found_by(takeover_without_a_client, defect, TAKEOVERS)]
 
     assert checks(nullcontext) == []
-    assert "arrivals" in checks(attribute(review, "TAKEOVER_GRACE_MS", lambda _: 13_000))
+    assert "arrivals" in checks(attribute(reconciler, "TAKEOVER_GRACE_MS", lambda _: 13_000))
 
 
 def test_an_arrival_in_progress_excuses_no_other_session():
     def one_slow_arrival(run):
         owner, taker = logged_in(run)
         slow, forgotten = run.load.clients
-        bindings = taker.runtime.bindings
-        commit, offer = bindings.writes.commit, bindings.arrivals.offer
+        registry = taker.runtime.registry
+        commit, offer = registry.writes.commit, registry.arrivals.offer
 
         async def commit_late(request):
             await asyncio.sleep(2 * WAIT_MS / 1_000)
             return await commit(request)
 
-        bindings.writes.commit = commit_late
-        bindings.arrivals.offer = lambda session_id: session_id == slow.key and offer(session_id)
+        registry.writes.commit = commit_late
+        registry.arrivals.offer = lambda session_id: session_id == slow.key and offer(session_id)
         for client in (slow, forgotten):
             move(run, owner, taker, client)
         run.wait(WAIT_MS)
@@ -180,7 +180,7 @@ def test_an_arrival_that_needs_a_new_epoch_may_wait_for_the_majority_but_no_long
         run.wait(WAIT_MS)
 
     def never_offers():
-        return patched(review.Review, "_can_act", lambda self: False)
+        return patched(reconciler.Reconciler, "_can_act", lambda self: False)
 
     assert found_by(outage, plan=LONG_LEASE) == ()
     assert any("is not offered" in error for _, error in found_by(outage, never_offers, LONG_LEASE))

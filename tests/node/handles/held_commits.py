@@ -76,7 +76,7 @@ def held(server, *kinds):
 
 def refuse_once(server, op):
     """Refuse the next such operation, as an overloaded node does."""
-    writes = server.node._runtime.bindings.writes
+    writes = server.node._runtime.registry.writes
 
     async def commit(request):
         if request.op is not op:

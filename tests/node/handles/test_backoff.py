@@ -13,11 +13,11 @@ pytestmark = pytest.mark.usefixtures("without_tls")
 async def test_a_call_whose_blocker_is_already_gone_backs_off():
     """A restarted node without a majority still names its previous process as the blocker after each attempt."""
     async with servers(1) as (server,):
-        sleepers = server.node._runtime.bindings.sleepers
+        backoff = server.node._runtime.registry.backoff
         woken = []
 
         async def sleep(session_id, blocker, attempts):
-            await server.node._bridge.run(sleepers.sleep(session_id, blocker, attempts, PATIENCE_MS))
+            await server.node._bridge.run(backoff.sleep(session_id, blocker, attempts, PATIENCE_MS))
             woken.append(session_id)
 
         await asyncio.gather(sleep("long back-off", _PREDECESSOR, 4), sleep("short back-off", None, 2))

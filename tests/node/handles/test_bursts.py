@@ -6,7 +6,7 @@ import time
 import pytest
 
 from raftstore.host.release_window import WINDOW_MIN, ReleaseWindow
-from raftstore.node.handles.adoption import TakeUp
+from raftstore.node.handles.adoption import Adoption
 from raftstore.node.serving.releases import Releases
 from raftstore.node.workers.worker import RemoteWorker
 from raftstore.system import throttle
@@ -72,7 +72,7 @@ async def test_a_drain_has_all_its_releases_in_flight_together():
 
 async def test_a_takeover_begins_few_arrivals_in_each_iteration(monkeypatch):
     begun = Iterations()
-    begun.count_calls(monkeypatch, TakeUp, "run")
+    begun.count_calls(monkeypatch, Adoption, "run")
     settings = {"timing": SHORT_LEASE, "takeover": "auto"}
     async with servers(settings=settings, reaches_clients=True) as (lost, drained, survivor):
         await drained.node.drain()

@@ -411,7 +411,7 @@ async def test_calls_beyond_the_limit_are_refused_at_once():
         await first.login()
         with paused(first.node):
             waiting = [asyncio.create_task(end(second)) for _ in range(8)]
-            await until(lambda: second.node._runtime.bindings.ends == 8)
+            await until(lambda: second.node._runtime.registry.ends == 8)
             with pytest.raises(Unavailable, match="pending_ops_max"):
                 await end(second)
         await asyncio.gather(*waiting)

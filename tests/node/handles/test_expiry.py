@@ -21,7 +21,7 @@ async def test_a_workers_handle_ends_at_the_expiry_without_a_majority(is_shorten
         assert await handle.wait_ended() == "TTL_EXPIRED"
 
         server.node.isolate(set())
-        await until(lambda: server.node._runtime.bindings.index.unreleased.get("alice") is None)
+        await until(lambda: server.node._runtime.registry.index.unreleased.get("alice") is None)
         warnings = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
         assert not [message for message in warnings if "last value" in message]
 

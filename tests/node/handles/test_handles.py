@@ -195,7 +195,7 @@ async def test_a_worker_reports_a_last_value_that_it_cannot_send(caplog):
 
 def before_first_save(server, hook):
     """Await `hook()` in place of the server's next `set_value`, which then loses a race for the version."""
-    writes = server.node._runtime.bindings.writes
+    writes = server.node._runtime.registry.writes
 
     async def commit(request):
         if request.op is not ops.set_value:
@@ -251,10 +251,10 @@ async def test_a_last_value_is_saved_although_a_late_binding_has_replaced_the_ha
 
         async def bind_late():
             request = runtime.requests.make(ops.reattach, ("alice", 1, address()), PATIENCE_MS)
-            record = await runtime.bindings.writes.commit(request)
+            record = await runtime.registry.writes.commit(request)
             runtime.owned.revoke("alice")
             request.is_callers = is_low_level
-            runtime.bindings.note_binding(request, record, False)
+            runtime.registry.note_binding(request, record, False)
             runtime.committed_late(1, record)
 
         await server.login(value=b"quota")
@@ -264,11 +264,11 @@ async def test_a_last_value_is_saved_although_a_late_binding_has_replaced_the_ha
 
 async def test_an_earlier_save_does_not_overwrite_the_last_value():
     async with servers(1, on_release=lambda handle: b"quota used") as (server,):
-        bindings = server.node._runtime.bindings
+        registry = server.node._runtime.registry
 
         async def release():
-            bindings.end("alice", "MOVED")
-            await until(lambda: bindings.index.entry_of(handle).last_value)
+            registry.end("alice", "MOVED")
+            await until(lambda: registry.index.entry_of(handle).last_value)
 
         handle = await server.login(value=b"quota")
         before_first_save(server, release)
@@ -300,7 +300,7 @@ async def test_a_handle_that_has_lapsed_keeps_that_reason_when_a_call_comes_befo
             if reason == "LEASE_LAPSED":
                 runtime.owned.lease_until_ns = 1
             runtime.owned.keep_until(1)
-            runtime.bindings.end("alice", "REPLACED")
+            runtime.registry.end("alice", "REPLACED")
 
         server.node._call(wake_up)
         assert await handle.wait_ended() == reason

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.usefixtures("without_tls")
 
 
 def queue_of(server):
-    return server.node._runtime.bindings.index.live["alice"].queue
+    return server.node._runtime.registry.index.live["alice"].queue
 
 
 async def start_saves(server, handle, *values, timeout_ms=PATIENCE_MS):
@@ -121,14 +121,14 @@ async def test_a_save_that_times_out_while_it_waits_is_never_stored(is_worker):
 async def test_a_renewal_and_a_logout_wait_for_two_commits_of_saves_at_most(is_worker):
     async with servers(1, is_worker=is_worker) as (server,):
         handle = await server.login(ttl_ms=PATIENCE_MS)
-        bindings = server.node._runtime.bindings
+        registry = server.node._runtime.registry
         with held(server, ops.set_value) as commits:
             saves = await start_saves(server, handle, b"1", b"2", b"3")
-            renew = bindings.writes.renew(bindings.index.live["alice"], 2 * PATIENCE_MS)
+            renew = registry.writes.renew(registry.index.live["alice"], 2 * PATIENCE_MS)
             renewal = asyncio.create_task(server.node._bridge.run(renew))
             saves += await start_saves(server, handle, b"4", b"5")
             logout = asyncio.create_task(handle.logout(timeout_ms=PATIENCE_MS))
-            await until(lambda: bindings.index.newest("alice").is_leaving)
+            await until(lambda: registry.index.newest("alice").is_leaving)
             await commits.let_through()
             await commits.let_through()
             await until(lambda: logout.done() or commits.tickets)

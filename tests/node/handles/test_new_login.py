@@ -79,7 +79,7 @@ async def test_a_login_whose_outcome_is_unknown_is_not_repeated_and_its_late_bin
 
 async def test_a_session_that_the_node_loses_before_its_handle_exists_gets_a_live_one():
     async with servers(1) as (server,):
-        writes = server.node._runtime.bindings.writes
+        writes = server.node._runtime.registry.writes
 
         async def commit_and_lose(request):
             del writes.commit

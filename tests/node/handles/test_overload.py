@@ -145,7 +145,7 @@ async def test_many_handles_end_in_slices_and_no_deadline_overtakes_their_events
         await worker.ask("deadline")
         await bare_logins(worker, 100)
         runtime = server.node._runtime
-        remote = runtime.bindings.index.live["user0"].holder
+        remote = runtime.registry.index.live["user0"].holder
         if cause == "stop":
             stop = asyncio.create_task(server.node.stop())
         else:
@@ -169,7 +169,7 @@ async def test_a_deadline_is_zero_while_release_events_are_still_to_come(cause, 
     monkeypatch.setattr(backlog, "SLICE_HANDLES_MAX", 4, raising=False)
     async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:
         await bare_logins(worker, 20)
-        remote = server.node._runtime.bindings.index.live["user0"].holder
+        remote = server.node._runtime.registry.index.live["user0"].holder
 
         def renew_meanwhile(_):
             remote.lose() if cause == "lost worker" else lose_all(server)
@@ -186,7 +186,7 @@ async def test_a_last_value_counts_although_its_confirmation_is_still_queued(is_
     monkeypatch.setattr(RequestQueues, "add_confirmation", lambda self, handle, confirm: queued.append(confirm))
     async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:
         await worker.login()
-        remote = server.node._runtime.bindings.index.live["alice"].holder
+        remote = server.node._runtime.registry.index.live["alice"].holder
         if is_lost_first:
             server.node._call(lambda _: remote.lose())
         worker.tell("released", handle=1, value=wire.encoded(b"last"))
@@ -235,7 +235,7 @@ async def test_a_release_is_confirmed_only_from_the_applications_loop():
         wait_until(lambda: not handle)  # This step of the application has checked the handle before.
         seen = link._last_id
         wait_until(lambda: link._last_id > seen and not link._waiting)  # The node has read all that was sent.
-        assert server.node._runtime.bindings.unreleased.must_release("alice")
+        assert server.node._runtime.registry.releases.must_release("alice")
         assert "handle" in await other.read()
 
 
@@ -258,7 +258,7 @@ async def test_one_silence_counts_as_one_loss_even_if_a_call_finishes_during_it(
         for name in ("alice", "bob"):  # This worker never asks for a deadline.
             worker.tell("login", id=1, session_id=name, binding=address()._asdict())
             await until(lambda name=name: getattr(runtime.machine.sessions.get(name), "reason", None) == "WORKER_LOST")
-        assert runtime.bindings.workers_lost == 1
+        assert runtime.registry.workers_lost == 1
 
 
 async def test_a_worker_logs_that_its_node_has_not_answered(caplog):

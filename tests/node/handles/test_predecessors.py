@@ -18,7 +18,7 @@ pytestmark = pytest.mark.usefixtures("without_tls")
 
 async def first_value(server, saves):
     """Commit the held save as late as the node allows, and return the value with which the next handle has begun."""
-    sleeping = server.node._runtime.bindings.sleepers._by_session
+    sleeping = server.node._runtime.registry.backoff._by_session
     await until(lambda: server.arrived or "alice" in sleeping)
     await saves.let_through()
     return (await server.arrival()).value

@@ -321,7 +321,7 @@ async def test_a_loser_that_has_missed_the_events_in_a_snapshot_still_sees_its_r
         call = asyncio.create_task(loser.reconnect(token=b"second"))
         await waiting_after_read.have_read(loser)
         runtime = loser.node._runtime
-        runtime.bindings.note_events = lambda events: None
+        runtime.registry.note_events = lambda events: None
         handle = await winner.reconnect(token=b"first")
         await loser.host.get("alice")
         runtime.core.raft.snapshots_installed += 1

@@ -1,4 +1,4 @@
-"""The review gets each attached session of a host a handle or detaches it, and leaves all others alone."""
+"""The reconciler gets each attached session of a host a handle or detaches it, and leaves all others alone."""
 
 import asyncio
 from contextlib import contextmanager
@@ -8,7 +8,7 @@ import pytest
 
 from raftstore import OutcomeUnknown, Reason, SessionState, local_cluster
 from raftstore.core.proposals import Answer
-from raftstore.node.handles.reconciler import REVIEW_BACK_OFF_MS, Facts, Step, next_step
+from raftstore.node.handles.reconciler import RECONCILE_BACK_OFF_MS, Facts, Step, next_step
 from raftstore.protocol import ops
 from raftstore.testing.waiting import until
 from tests.node.handles.held_commits import held
@@ -48,7 +48,7 @@ def test_the_rules_keep_their_promises_for_all_facts():
 
 
 async def until_nothing_is_left(server):
-    await until(lambda: not server.node._call(lambda runtime: runtime.bindings.review._notes))
+    await until(lambda: not server.node._call(lambda runtime: runtime.registry.reconciler._notes))
 
 
 @pytest.mark.parametrize("reaches_clients", [False, True])
@@ -85,7 +85,7 @@ async def test_a_vetoed_session_is_detached_once_a_later_release_succeeds(is_wor
         with pytest.raises(OutcomeUnknown, match="NOT_RELEASED"):
             await server.reconnect(counter=1)
         await is_in_state(server, SessionState.RECOVERING)
-        assert len(called_s) == 3 and called_s[2] - called_s[1] > REVIEW_BACK_OFF_MS / 1_000 / 2
+        assert len(called_s) == 3 and called_s[2] - called_s[1] > RECONCILE_BACK_OFF_MS / 1_000 / 2
         assert not server.node.status()["unreleased"]
         await until_nothing_is_left(server)
 
@@ -97,17 +97,17 @@ async def test_ten_thousand_sessions_arrive_although_nobody_offers_them():
         for first in range(0, len(names), 500):
             await asyncio.gather(*map(server.login, names[first : first + 500]))
         await until_nothing_is_left(server)
-        server.node._call(lambda runtime: [runtime.bindings.end(name, "REPLACED") for name in names])
+        server.node._call(lambda runtime: [runtime.registry.end(name, "REPLACED") for name in names])
         await until(lambda: len(server.arrived) == len(names))
         assert all(server.arrived)
 
 
-async def test_a_failed_reconnect_offers_the_session_without_waiting_for_the_review(monkeypatch):
+async def test_a_failed_reconnect_offers_the_session_without_waiting_for_the_reconciler(monkeypatch):
     def on_release(handle):
         if handle is first:
             raise OSError("the peer is still there")
 
-    monkeypatch.setattr("raftstore.node.handles.reconciler.REVIEW_INTERVAL_S", 600)
+    monkeypatch.setattr("raftstore.node.handles.reconciler.RECONCILE_INTERVAL_S", 600)
     async with servers(1, on_release=on_release, reaches_clients=True) as (server,):
         first = await server.login()
         with pytest.raises(OutcomeUnknown, match="NOT_RELEASED"):
@@ -214,7 +214,7 @@ async def test_a_low_level_binding_goes_to_on_assigned_after_a_gap_in_the_lease(
 
 
 async def test_a_closed_session_stays_closed_although_a_save_commits_afterwards(monkeypatch):
-    monkeypatch.setattr("raftstore.node.handles.reconciler.REVIEW_INTERVAL_S", 20)  # The gap comes before a round.
+    monkeypatch.setattr("raftstore.node.handles.reconciler.RECONCILE_INTERVAL_S", 20)  # The gap comes before a round.
     async with servers(1, reaches_clients=True) as (server,):
         handle = await server.login()
         with held(server, ops.set_value) as saves:
@@ -241,7 +241,7 @@ def without_detaches(server):
 
 
 @both_hosts
-async def test_a_late_commit_of_a_take_up_is_offered_again(is_worker):
+async def test_a_late_commit_of_an_adoption_is_offered_again(is_worker):
     async with servers(reaches_clients=True, is_worker=is_worker) as (owner, target, _):
         handle = await owner.login()
         with held(target, ops.resume) as resumes:

@@ -161,15 +161,15 @@ async def test_a_release_that_fails_after_its_caller_has_stopped_waiting_is_repo
         await may_fail.wait()
         raise OSError("the peer is still there")
 
-    async def release_impatiently(bindings):
-        bindings.end("alice", REPLACED)
+    async def release_impatiently(registry):
+        registry.end("alice", REPLACED)
         async with asyncio.timeout(0.1):
-            await bindings.unreleased.release("alice")
+            await registry.releases.release("alice")
 
     async with servers(1, on_release=on_release) as (server,):
         await server.login()
         with pytest.raises(TimeoutError):
-            await server.node._bridge.run(release_impatiently(server.node._runtime.bindings))
+            await server.node._bridge.run(release_impatiently(server.node._runtime.registry))
         may_fail.set()
         [unreleased] = await until(lambda: server.node.status()["unreleased"], "the status shows the failure")
         assert "the peer is still there" in unreleased["problem"]
@@ -213,7 +213,7 @@ async def test_sessions_that_found_no_worker_after_a_stall_are_offered_to_the_ne
         late = Server(server.node, is_worker=True, reaches_clients=True)
         async with late.host:
             await late.arrival()
-            await until(lambda: not late.node._runtime.bindings.review._notes and any(late.arrived))
+            await until(lambda: not late.node._runtime.registry.reconciler._notes and any(late.arrived))
 
 
 @both_hosts
@@ -221,5 +221,5 @@ async def test_callers_that_fill_the_queue_do_not_keep_a_last_value_out(is_worke
     async with servers(1, is_worker=is_worker, on_release=lambda _: b"last") as (server,):
         await server.login()
         server.node._runtime.core.proposals._pending_ops_max = 0
-        server.node._call(lambda runtime: runtime.bindings.end("alice", "DETACHED"))
+        server.node._call(lambda runtime: runtime.registry.end("alice", "DETACHED"))
         await has_value(server, b"last")

@@ -8,7 +8,7 @@ from itertools import pairwise
 import pytest
 
 from raftstore import BlockingSessionHost, BlockingWorkerHost, OutcomeUnknown, RaftstoreError, SessionState
-from raftstore.node.handles import reconciler as review
+from raftstore.node.handles import reconciler
 from raftstore.testing.waiting import until, wait_until
 from tests.node.handles.rig import PATIENCE_MS, address, both_hosts, servers, socket_of
 from tests.node.one_node import blocking_node, config_in
@@ -53,8 +53,8 @@ def test_a_late_success_is_the_release_of_a_callback_that_was_never_repeated(tmp
 
 @both_hosts
 def test_a_late_success_counts_without_waiting_for_a_repeat(tmp_path, is_worker, monkeypatch):
-    monkeypatch.setattr(review, "REVIEW_BACK_OFF_MS", 600_000)
-    monkeypatch.setattr(review, "REVIEW_BACK_OFF_MAX_MS", 600_000)
+    monkeypatch.setattr(reconciler, "RECONCILE_BACK_OFF_MS", 600_000)
+    monkeypatch.setattr(reconciler, "RECONCILE_BACK_OFF_MAX_MS", 600_000)
     may_return = threading.Event()
     with blocking_host(tmp_path, is_worker, lambda _: may_return.wait(PATIENCE_MS / 1_000)) as (node, host):
         host.login("alice", binding=address())
@@ -78,11 +78,11 @@ def test_a_repeat_lets_the_other_callbacks_go_first(tmp_path):
             host.login(name, binding=address())
         fail_to_reconnect(host, "vetoed")
         call, lane = node._node._call, node._node._runtime.dispatcher.threads._lanes[0]
-        call(lambda runtime: runtime.bindings.end("slow", "REPLACED"))
+        call(lambda runtime: runtime.registry.end("slow", "REPLACED"))
         wait_until(lambda: "slow" in calls)
-        call(lambda runtime: runtime.bindings.unreleased.repeat("vetoed"))
+        call(lambda runtime: runtime.registry.releases.repeat("vetoed"))
         wait_until(lambda: lane.repeats)
-        call(lambda runtime: runtime.bindings.end("healthy", "REPLACED"))
+        call(lambda runtime: runtime.registry.end("healthy", "REPLACED"))
         wait_until(lambda: lane.jobs)
         may_return.set()
         wait_until(lambda: len(calls) == 4)
@@ -127,5 +127,5 @@ async def test_a_hand_over_does_not_wait_for_the_timeout_of_a_canceled_save(is_s
 
         proposals.take = take_once_canceled
         save = asyncio.create_task(handle.save(b"quota"))
-        await until(lambda: owner.node._runtime.bindings.undecided.in_flight("alice"))
+        await until(lambda: owner.node._runtime.registry.pending_writes.in_flight("alice"))
         assert (await other.reconnect(counter=1, timeout_ms=10_000)).is_live

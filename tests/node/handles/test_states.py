@@ -104,6 +104,6 @@ async def test_the_node_keeps_nothing_for_an_ended_handle_that_the_program_still
         alice, bob = await server.login("alice"), await server.login("bob")
         await alice.close()
         await bob.logout()
-        index = server.node._runtime.bindings.index
+        index = server.node._runtime.registry.index
         await until(lambda: not (index.live or index.unreleased or index.remembered))
         assert (alice.reason, bob.reason) == ("DETACHED", "LOGOUT")

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.usefixtures("without_tls")
 
 
 def node_side_handle(server):
-    return server.node._call(lambda runtime: runtime.bindings.index.live.get("alice"))
+    return server.node._call(lambda runtime: runtime.registry.index.live.get("alice"))
 
 
 async def test_a_lost_workers_late_value_is_dropped_even_if_the_arrival_has_ended_too(caplog):

@@ -22,15 +22,15 @@ def watch_entries(server):
 
     A leader announces a commit before it applies the entry, so both ends run on its loop.
     """
-    entries, bindings = [], server.node._runtime.bindings
-    note_events = bindings.note_events
+    entries, registry = [], server.node._runtime.registry
+    note_events = registry.note_events
 
     def note(events):
         if names := [line["op"] for line in map(event_as_dict, events) if line["session_id"] == "alice"]:
             entries.append(names)
         note_events(events)
 
-    server.node._call(lambda _: setattr(bindings, "note_events", note))
+    server.node._call(lambda _: setattr(registry, "note_events", note))
     return lambda: server.node._call(lambda _: list(entries))
 
 
@@ -203,7 +203,7 @@ async def test_the_first_take_begins_an_audit_file_that_older_releases_refuse_by
 async def test_each_handle_has_a_higher_epoch(is_worker):
     async with servers(is_worker=is_worker, reaches_clients=True) as (owner, other, _):
         handles = [await first_login(owner), await owner.reconnect(counter=1), await owner.reconnect(token=b"t")]
-        owner.node._call(lambda runtime: runtime.bindings.end("alice", "LOOP_STALLED"))
+        owner.node._call(lambda runtime: runtime.registry.end("alice", "LOOP_STALLED"))
         handles += [await owner.arrival(), await other.reconnect(counter=2)]
         assert [handle.epoch for handle in handles] == [1, 2, 3, 4, 5]
         assert [handle.reason for handle in handles[:2]] == ["REPLACED", "REPLACED"]
@@ -235,13 +235,13 @@ async def test_a_replayed_take_does_not_make_its_epoch_count_as_unused():
         await new.node.detach("alice", expected_version=previous.session.state_version, reason="LEASE_LAPSED")
         await new.node.stop()
         restarted = Server(LocalNode(new.node.config, new.id, insecure=True), reaches_clients=True)
-        review = restarted.node._runtime.bindings.review
-        note_events = review.note_events
+        reconciler = restarted.node._runtime.registry.reconciler
+        note_events = reconciler.note_events
 
         def miss_the_detach(events):  # as if it came in a snapshot
             note_events([event for event in events if event_as_dict(event)["op"] != "detach"])
 
-        review.note_events = miss_the_detach
+        reconciler.note_events = miss_the_detach
         async with restarted.node:
             assert (await restarted.arrival()).epoch > previous.epoch
 

@@ -49,7 +49,7 @@ async def test_calls_reach_the_node_in_the_order_of_their_start():
             logins = asyncio.gather(*map(server.login, names))
             await asyncio.sleep(0)
         await logins
-        assert list(server.node._runtime.bindings.index.live) == names
+        assert list(server.node._runtime.registry.index.live) == names
 
 
 @pytest.mark.parametrize("callback", ["on_release", "on_arrival", "on_fenced"])
@@ -60,13 +60,13 @@ async def test_a_caller_gets_its_handle_before_a_callback_reports_its_end(callba
         seen.append(callback)
 
     async with servers(1, **({} if callback == "on_fenced" else {callback: note})) as (server,):
-        bindings = server.node._runtime.bindings
+        registry = server.node._runtime.registry
 
         def end():
             if callback == "on_fenced":
                 lose_all(server)
             else:
-                bindings.end("alice", "REPLACED")
+                registry.end("alice", "REPLACED")
 
         if callback == "on_fenced":
             server.node.on_fenced(note)
@@ -90,7 +90,7 @@ async def test_the_handle_of_a_caller_that_is_cancelled_while_its_answer_crosses
             assert is_answered.wait(PATIENCE_S)  # This blocks the caller's loop.
         login.cancel()
         await is_in_state(server, SessionState.RECOVERING)
-        assert login.cancelled() and server.node._runtime.bindings.index.live.get("alice") is None
+        assert login.cancelled() and server.node._runtime.registry.index.live.get("alice") is None
 
 
 def test_a_blocking_call_has_its_result_before_on_release_starts(tmp_path, monkeypatch):
@@ -107,7 +107,7 @@ def test_a_blocking_call_has_its_result_before_on_release_starts(tmp_path, monke
         with monkeypatch.context() as patch:
             patch.setattr(host._host, "login", noted_login)
             hold_back_answers(node._node, patch)
-            after_each_answer(node._node, lambda: node._node._runtime.bindings.end("alice", "REPLACED"), patch)
+            after_each_answer(node._node, lambda: node._node._runtime.registry.end("alice", "REPLACED"), patch)
             handle = host.login("alice", binding=address(), timeout_ms=PATIENCE_MS)
         wait_until(lambda: len(seen) == 2)
         assert seen == ["result", "on_release"] and not handle
@@ -121,7 +121,7 @@ def test_blocking_calls_reach_the_node_in_the_order_of_their_start(tmp_path):
                 logins.append(threads.submit(host.login, f"s{number}", binding=address(), timeout_ms=PATIENCE_MS))
                 wait_until(lambda: len(bridge._calls) == len(logins))
         names = [login.result().session_id for login in logins]
-        assert list(node._node._runtime.bindings.index.live) == names
+        assert list(node._node._runtime.registry.index.live) == names
 
 
 def test_the_handle_of_an_interrupted_blocking_caller_is_closed(tmp_path, monkeypatch):

@@ -302,7 +302,7 @@ async def test_no_deadline_is_granted_while_the_watchdog_is_emptying_the_list():
 async def test_a_queued_detach_spares_a_binding_that_has_got_a_handle_since():
     async with servers(1, is_worker=True) as (server,):
         handle = await server.login()
-        server.node._call(lambda runtime: runtime.bindings.review._detaches.add("alice"))
+        server.node._call(lambda runtime: runtime.registry.reconciler._detaches.add("alice"))
         await handle.save(b"still served")
         assert handle
 

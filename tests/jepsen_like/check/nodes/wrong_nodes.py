@@ -66,7 +66,7 @@ class Revives(server.Server):
 class NeverTakesUp(server.Server):
     """Serves only clients that ask."""
 
-    async def take_up(self, handle):
+    async def adopt(self, handle):
         """It waits for the client."""
 
 
