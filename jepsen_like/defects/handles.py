@@ -299,7 +299,7 @@ _DEFECTS = [
         "kick-called-a-move",
         rules.KICK_REASON,
         "A handle ends with `MOVED` when another node ends its session.",
-        edit(HandOvers._release_in_turn, "release.end_reason or MOVED", "MOVED"),
+        edit(HandOvers._release_under_lock, "release.end_reason or MOVED", "MOVED"),
     ),
     Defect(
         "drained-node-cannot-end",

@@ -1,6 +1,6 @@
 """Detaches the sessions whose clients a hook does not list, without calling `release`, which could abort a login.
 
-**Why a login's `attach` may run at any moment.** Both take the session's turn. If the `attach` is first, the detach is
+**Why a login's `attach` may run at any moment.** Both take the session's lock. If the `attach` is first, the detach is
 skipped, or expects an old version and is rejected. If it is second, it waits until the detach is decided, and binds the
 session again. No program runs for the detach, so nothing reaches the VPN.
 

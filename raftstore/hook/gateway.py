@@ -292,7 +292,7 @@ class Hook:
     async def _settle_absent(self, session_id: str, is_gone: bool) -> None:
         """Release a detached session whose client is gone. Otherwise, or if that fails, attach it again."""
         async with self._sessions.lock(session_id):
-            with self._store.turn_if_free(session_id) as is_free:  # A login must not get in before the release ends.
+            with self._store.lock_if_free(session_id) as is_free:  # A login must not get in before the release ends.
                 is_back = not is_free or self.node.owns(session_id)
                 if session_id not in self._absent or is_back or session_id in self._clients.kept:
                     return

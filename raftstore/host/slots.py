@@ -4,7 +4,7 @@ After a node's death, all its clients reconnect together. Each call's steps cost
 together run in one iteration of the node's loop. With a bounded number of slots, that iteration is bounded too.
 
 A call holds its slot while it reads or commits. It gives the slot back while it waits for anything that can take long:
-a lease, a release, or its session's turn. One slow client therefore delays no other. The hand-overs that it requests
+a lease, a release, or its session's lock. One slow client therefore delays no other. The hand-overs that it requests
 from each other node have slots of their own, which bounds that node's work too.
 """
 

@@ -283,7 +283,7 @@ class GatewayApi:
 
     def is_being_attached(self, session_id: str) -> bool:
         """Return whether a procedure such as `Node.attach` is working on the session here."""
-        return self._runtime.turns.is_in_use(session_id)
+        return self._runtime.session_locks.is_in_use(session_id)
 
     def version_of(self, session_id: str) -> int | None:
         """Return the `state_version` of a session as far as this node knows, or None if there is none."""
@@ -390,9 +390,9 @@ class GatewayApi:
         timeout_ms = self.node.config.timing.op_timeout_ms
         await Attachment(self.upkeep, session_id, binding, None, is_certain=True).run(timeout_ms)
 
-    def turn_if_free(self, session_id: str) -> AbstractContextManager[Collection[str]]:
+    def lock_if_free(self, session_id: str) -> AbstractContextManager[Collection[str]]:
         """Return a context in which an `attach` of the session waits. Its value is empty if one is already running."""
-        return self._runtime.turns.take_free((session_id,))
+        return self._runtime.session_locks.take_free((session_id,))
 
     async def detach_unreleased(self, session: Session, reason: str) -> bool:
         """Detach a session at this version without calling `on_release`. Returns False if it is in use.
@@ -400,14 +400,14 @@ class GatewayApi:
         No other node can get it that way. But this node no longer reports its loss, so the caller must watch for that.
         """
         runtime, session_id = self._runtime, session.session_id
-        if runtime.owned.is_giving_up(session_id) or not runtime.turns.take_if_free(session_id):
+        if runtime.owned.is_giving_up(session_id) or not runtime.session_locks.take_if_free(session_id):
             return False
         try:
             node = self.upkeep
             request = node._requests.make(ops.detach, (session_id, session.state_version, reason))
             await node._propose(node._opened(), request)
         finally:
-            runtime.turns.give_back(session_id)
+            runtime.session_locks.give_back(session_id)
         return True
 
     async def drain_before_stop(self) -> None:
@@ -436,7 +436,7 @@ async def take_up(node: Node, session: Session, binding: Binding | None) -> Sess
     effect, and every attempt expects the same version, so the session is resumed only if it has not changed since. If
     an `attach` for the session is in progress here, that goes first, and this returns the session as `attach` left it.
     """
-    async with node._runtime.turns.take(session.session_id):
+    async with node._runtime.session_locks.take(session.session_id):
         now = await node.get(session.session_id, consistency="local")
         if now.epoch == session.epoch and now.state_version > session.state_version:
             return now

@@ -8,7 +8,7 @@ from raftstore.config.tables import LimitsTable
 from raftstore.core.proposals import Answer, Request, error_of
 from raftstore.host.dispatch import Dispatcher
 from raftstore.members import LEVEL_SERVED
-from raftstore.node.requests.session_locks import SessionTurns
+from raftstore.node.requests.session_locks import SessionLocks
 from raftstore.node.serving.attached_gateway import AttachedGateway
 from raftstore.ownership import StateMachine
 from raftstore.types import OpId
@@ -31,7 +31,7 @@ class SteppedNode:
         self.releases = self
         self.dispatcher = Dispatcher()
         self.gateway = AttachedGateway()
-        self.turns = SessionTurns()
+        self.session_locks = SessionLocks()
         self.kept_values = SimpleNamespace(wait_saved=AsyncMock())  # No stop has left values on the disk.
         self.server = SimpleNamespace(
             resumes_every_arrival=lambda: True, needs_release=lambda: True, room_to_release=nullcontext

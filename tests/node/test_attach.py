@@ -171,8 +171,8 @@ async def test_a_call_keeps_waiting_for_its_turn_if_a_timer_fires_early(monkeypa
     """Only the node's clock says when the call has timed out."""
     async with local_cluster(1) as nodes:
         node = nodes["vpn-1"]
-        turns = node._runtime.turns
-        take = turns.take
+        locks = node._runtime.session_locks
+        take = locks.take
         waits: list[float] = []
 
         def take_with_a_fast_timer(session_id: str, within_s: float, nonce: int | None) -> Any:
@@ -180,7 +180,7 @@ async def test_a_call_keeps_waiting_for_its_turn_if_a_timer_fires_early(monkeypa
             return take(session_id, within_s / 2, nonce)
 
         async with take("s"):
-            monkeypatch.setattr(turns, "take", take_with_a_fast_timer)
+            monkeypatch.setattr(locks, "take", take_with_a_fast_timer)
             call = asyncio.create_task(node.attach("s", binding=HOME, timeout_ms=2_000, create=True))
             await until(lambda: len(waits) > 1 or call.done())
         assert (await call).binding == HOME

@@ -108,11 +108,11 @@ async def test_a_session_that_ends_while_the_call_waits_for_its_turn_is_refused(
     """A session that another caller has created under the same id is a different session."""
     async with local_cluster(1) as nodes:
         node = nodes["vpn-1"]
-        turns = node._runtime.turns
+        locks = node._runtime.session_locks
         first = await node.create("s", binding=HOME)
-        async with turns.take("s"):
+        async with locks.take("s"):
             call = asyncio.create_task(node.attach("s", binding=AWAY, nonce=1, timeout_ms=PATIENCE_MS, create=True))
-            await until(lambda: turns.is_overtaken("s", 0))
+            await until(lambda: locks.is_overtaken("s", 0))
             await until(lambda: node.status()["cluster_time_ms"] > first.created_at_ms + 1)
             last = await node.terminate("s", expected_version=1)
             if begins_again:

@@ -112,14 +112,14 @@ async def test_the_higher_nonce_continues_when_it_has_lost_the_race_for_a_failov
 async def test_an_older_call_continues_when_the_newer_one_has_given_up():
     async with local_cluster(1) as nodes:
         node = nodes["vpn-1"]
-        turns = node._runtime.turns
+        locks = node._runtime.session_locks
         await node.create("s", binding=address(1))
-        async with turns.take("s"):
+        async with locks.take("s"):
             older, newer = (asyncio.create_task(attach(node, "s", nonce)) for nonce in (2, 3))
-            await until(lambda: turns.is_overtaken("s", 2))
+            await until(lambda: locks.is_overtaken("s", 2))
         newer.cancel()
         assert (await older).binding == address(2)
-        assert turns._queues == {}
+        assert locks._queues == {}
 
 
 async def test_a_newer_call_takes_the_release_that_an_older_one_has_asked_for():
@@ -136,7 +136,7 @@ async def test_a_newer_call_takes_the_release_that_an_older_one_has_asked_for():
         older = asyncio.create_task(attach(other, "s", 2))
         await until(lambda: released)
         newer = asyncio.create_task(attach(other, "s", 3))
-        await until(lambda: other._runtime.turns.is_overtaken("s", 2))
+        await until(lambda: other._runtime.session_locks.is_overtaken("s", 2))
         may_return.set()
         won = await newer
         assert (won.binding, won.state_version, len(released)) == (address(3), 2, 1)

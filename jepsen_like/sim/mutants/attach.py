@@ -9,7 +9,7 @@ from raftstore.errors import OutcomeUnknown
 from raftstore.node import node
 from raftstore.node.moves import attach
 from raftstore.node.moves.attach import Attachment
-from raftstore.node.requests.session_locks import SessionTurns
+from raftstore.node.requests.session_locks import SessionLocks
 from raftstore.node.runtime import Runtime
 from raftstore.ownership import transitions
 from raftstore.types import Reason
@@ -123,7 +123,7 @@ ATTACH_MUTANTS: dict[str, Defect] = {
     "older-request-goes-first": Defect(
         "A waiting call does not yield to one with a higher nonce.",
         "attach_rules",
-        attribute(SessionTurns, "is_overtaken", lambda _: lambda self, session_id, nonce: False),
+        attribute(SessionLocks, "is_overtaken", lambda _: lambda self, session_id, nonce: False),
     ),
     "used-nonce-goes-on": Defect(
         "A call continues after its nonce has been consumed.",

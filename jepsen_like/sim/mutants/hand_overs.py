@@ -20,13 +20,13 @@ _RAISES_EPOCH = "op[NUMBER_AT] == ops.take.number or ops.has_flag(op, ops.NEW_EP
 
 
 def _responds_first(original: Any) -> Any:
-    def release_in_turn(self: Any, release: Any) -> Any:
+    def release_under_lock(self: Any, release: Any) -> Any:
         version = self._runtime.machine.sessions[release.session_id].state_version
         for asker in release.askers.values():
             asker.respond(Released(version, self._runtime.incarnation))
         return original(self, release)
 
-    return release_in_turn
+    return release_under_lock
 
 
 def _reuses_its_release(original: Any) -> Any:
@@ -46,7 +46,7 @@ HAND_OVER_MUTANTS: dict[str, Defect] = {
     "owner-responds-before-it-stops": Defect(
         "An owner lets another node take the session before its `on_release` has ended.",
         "two_gateways or handles",
-        attribute(HandOvers, "_release_in_turn", _responds_first),
+        attribute(HandOvers, "_release_under_lock", _responds_first),
     ),
     "release-closes-early": Defect(
         "An owner acts again when its release has timed out, without raising the version first.",

@@ -35,7 +35,7 @@ class Adoption(Binder):
         raise NothingToAdopt
 
     def _check(self, record: SessionRecord | None) -> None:
-        if self._registry.reconciler.step_in_turn(self._session_id) is not Step.OFFER:
+        if self._registry.reconciler.step_under_lock(self._session_id) is not Step.OFFER:
             raise NothingToAdopt
 
     async def _step_here(self, record: SessionRecord | None) -> SessionRecord | None:

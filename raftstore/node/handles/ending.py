@@ -3,7 +3,7 @@
 It takes a login's steps, and so adds no way to own a session. The owner releases the session, with the reason of the
 call, and one operation ends it there. Each step names a version that was checked against one life, which is the
 caller's or else that of the first read. A later life is therefore never touched. Below RELEASE_LEVEL the call fetches
-the session, keeps its turn so that no roaming client takes it away again, and terminates it as the owner.
+the session, keeps its lock so that no roaming client takes it away again, and terminates it as the owner.
 
 **Why no handle of that life is live when the call returns, and none can become live.** The call returns only for what
 the committed log shows, and never because time has run out. It has seen one of these:
@@ -171,12 +171,12 @@ class End(RetryingCall[bool]):
         return record if record and record.created_at_ms == self._created_at_ms else None
 
     # --- the steps ----------------------------------------------------------------------------------------------------
-    async def _in_turn(self) -> bool | None:
-        """Only a living session needs its turn. A later life's slow call must not delay this one."""
+    async def _under_lock(self) -> bool | None:
+        """Only a living session needs its lock. A later life's slow call must not delay this one."""
         record = self._of_found_life(self._record())
         if record is None or record.state == TERMINATED:
             return await self._proceed()
-        return await super()._in_turn()
+        return await super()._under_lock()
 
     async def _proceed(self) -> bool | None:
         return await self._steps(self._step)

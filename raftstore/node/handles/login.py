@@ -35,8 +35,8 @@ class NewLogin:
     `request` creates the session, and `make_login` returns the ordinary steps for the same call.
 
     **It adds no way to own a session.** A stale replica is harmless, because the machine refuses to create an id that
-    exists, and that refusal has no effect. The handle is opened as for any other call: in the session's turn, while the
-    session still has this binding, and only while `owns` is true.
+    exists, and that refusal has no effect. The handle is opened as for any other call: under the session's lock, while
+    the session still has this binding, and only while `owns` is true.
 
     Anything unusual goes to `Login`, which reads first. So a node that knows that it has no majority still refuses. One
     that does not know it yet has proposed the operation, and raises OutcomeUnknown once it does (`HandleWrites.tick`).
@@ -83,7 +83,7 @@ class NewLogin:
     def _is_usual(self, session_id: str) -> bool:
         registry = self._holder.registry
         runtime = registry.runtime
-        if session_id in runtime.machine.sessions or runtime.turns.is_in_use(session_id):
+        if session_id in runtime.machine.sessions or runtime.session_locks.is_in_use(session_id):
             return False
         has_previous = session_id in registry.index.unreleased or registry.pending_writes.in_flight(session_id)
         if has_previous or runtime.gateway.lacks_gate:
@@ -102,7 +102,7 @@ class NewLogin:
         """Return the entry, or None if nothing has happened and the ordinary steps may succeed."""
         registry = self._holder.registry
         runtime = registry.runtime
-        if not runtime.turns.take_if_free(session_id):
+        if not runtime.session_locks.take_if_free(session_id):
             return None
         try:
             self._request.timeout_ms = self._time.left_ms
@@ -119,7 +119,7 @@ class NewLogin:
             slot.give_back()
             return await self._make_login().wait_for_handle(bound, self._time.left_ms)
         finally:
-            runtime.turns.give_back(session_id)
+            runtime.session_locks.give_back(session_id)
 
 
 class Login(Binder):
@@ -143,7 +143,7 @@ class Login(Binder):
         self._flags = flags
 
     async def wait_for_handle(self, bound: SessionRecord, timeout_ms: int) -> HandleEntry:
-        """Open the handle of a binding that the caller has committed. The caller has the session's turn."""
+        """Open the handle of a binding that the caller has committed. The caller has the session's lock."""
         self._until_ns = self._runtime.clock.now_ns() + timeout_ms * 1_000_000
         return await self._handle_of(bound)
 

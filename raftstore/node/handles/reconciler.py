@@ -4,7 +4,7 @@ An event is only a hint to look at a session now. No path has to remember a retr
 looked at periodically, until it has a handle or needs none. So the cost depends on those sessions, and not on all.
 
 **The reconciler adds no way to own a session.** An offer ends in `Adoption`, which asks `next_step` again in the
-session's turn. `../serving/lease_regained.py` explains why a restore is safe: this node holds its lease, its replica
+session's lock. `../serving/lease_regained.py` explains why a restore is safe: this node holds its lease, its replica
 names this process as the one that bound the session, and no proposal that gives it up is undecided. Reading those facts
 and restoring happen in one iteration of the node's loop. The other steps only take something away.
 """
@@ -143,10 +143,10 @@ class Reconciler:
 
     # --- hints --------------------------------------------------------------------------------------------------------
     def look(self, session_id: str) -> None:
-        """Look at a session as soon as nobody has its turn."""
+        """Look at a session as soon as nobody has its lock."""
         if self._origins.has_host and session_id not in self._index.live:
             self._note(session_id)
-            if not self._runtime.turns.defer(session_id, partial(self._turn_has_ended, session_id)):
+            if not self._runtime.session_locks.defer(session_id, partial(self._on_unlock, session_id)):
                 self._look_soon(session_id)
 
     def note_ended(self, entry: HandleEntry) -> None:
@@ -222,7 +222,7 @@ class Reconciler:
             self._plan_round()
         return self._notes[session_id]
 
-    def _turn_has_ended(self, session_id: str) -> None:
+    def _on_unlock(self, session_id: str) -> None:
         """Any thread may call this. Usually the call has opened a handle, or has moved the session away."""
         if session_id in self._notes:
             self._runtime.post(partial(self._look_soon, session_id))
@@ -258,8 +258,8 @@ class Reconciler:
         self._plan_round()
 
     # --- the facts ----------------------------------------------------------------------------------------------------
-    def step_in_turn(self, session_id: str) -> Step:
-        """Return the next step for the caller that has the session's turn."""
+    def step_under_lock(self, session_id: str) -> Step:
+        """Return the next step for the caller that has the session's lock."""
         record = living(self._runtime, session_id, self._runtime.node_id)
         if record is None or self._index.is_taken(session_id):
             return Step.FORGET
@@ -306,7 +306,7 @@ class Reconciler:
         return (
             self._detaches.is_queued(session_id)
             or self._arrivals.is_offered(session_id)
-            or self._runtime.turns.is_in_use(session_id)
+            or self._runtime.session_locks.is_in_use(session_id)
         )
 
     def _is_in_grace(self, note: _Note) -> bool:
@@ -375,9 +375,9 @@ class Reconciler:
             self._look_soon(session_id)
 
     async def _detach(self, session_id: str) -> None:
-        """Detach a session in its turn, so that no call races with it. The next round retries a failure."""
-        turns = self._runtime.turns
-        if not turns.take_if_free(session_id):
+        """Detach a session under its lock, so that no call races with it. The next round retries a failure."""
+        locks = self._runtime.session_locks
+        if not locks.take_if_free(session_id):
             return
         try:
             with suppress(RaftstoreError):
@@ -386,7 +386,7 @@ class Reconciler:
                 if self._is_to_be_detached(session_id):
                     await self._writes.detach(session_id, self._detach_reason(session_id))
         finally:
-            turns.give_back(session_id)
+            locks.give_back(session_id)
 
     def _must_outlast_window(self, session_id: str) -> bool:
         note, record = self._notes.get(session_id), self._runtime.machine.sessions.get(session_id)
@@ -396,7 +396,7 @@ class Reconciler:
 
     def _is_to_be_detached(self, session_id: str) -> bool:
         is_changing = self._runtime.owned.is_giving_up(session_id) or self._pending_writes.in_flight(session_id)
-        return self._can_act() and not is_changing and self.step_in_turn(session_id) is Step.DETACH
+        return self._can_act() and not is_changing and self.step_under_lock(session_id) is Step.DETACH
 
     def _detach_reason(self, session_id: str) -> str:
         unserved = self.unserved_reason if session_id in self._runtime.owned else LEASE_LAPSED

@@ -14,8 +14,8 @@ From the public call to the state machine, it passes these places. All paths are
 7. `Binder._open` opens the handle, once `owns` is true.
 
 **A stale proof evicts no one.** It is checked here before each step, by the owner before it releases the session, and
-by the machine in the transition that spends it. Calls and hand-overs take turns, so no check goes stale before its
-release.
+by the machine in the transition that spends it. Calls and hand-overs hold the session's lock, so no check goes stale
+before its release.
 
 **A race has one winner.** A reconnect continues the session as its `get` saw it, and loses if another proof was spent
 since. That is a fact of the state, so no timing and no snapshot can hide it. Racers that hold the same release name the
@@ -95,12 +95,12 @@ class Reconnect(Binder):
         is_same = (record.created_at_ms, spent_proofs(record)) == (verified.created_at_ms, verified.seen)
         return is_same and verified.expected_value in (None, record.value or b"")
 
-    async def _in_turn(self) -> HandleEntry | None:
+    async def _under_lock(self) -> HandleEntry | None:
         record = self._record()
         if record is not None and (delay_ms := self._delay_for_newer_calls_ms(record)):
-            async with self._long_wait():  # It must not have the turn yet, because a hand-over would wait for that.
+            async with self._long_wait():  # It must not have the lock yet, because a hand-over would wait for that.
                 await asyncio.sleep(delay_ms / 1_000)
-        return await super()._in_turn()
+        return await super()._under_lock()
 
     def _delay_for_newer_calls_ms(self, record: SessionRecord) -> int:
         """Return how long to wait because the owner's lease has just ended. This happens once at most.

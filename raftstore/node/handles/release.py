@@ -399,10 +399,10 @@ class HandleReleases:
     async def _save_in_background(self, session_id: str) -> None:
         """Save a last value for which no caller waits.
 
-        This takes the session's turn, so that the write does not race with a binding. `tick` retries a failure.
+        This takes the session's lock, so that the write does not race with a binding. `tick` retries a failure.
         """
         with suppress(TimeoutError, LastValueNotSavedError):
-            async with self._runtime.turns.take(session_id, self._runtime.config.timing.op_timeout_ms / 1_000):
+            async with self._runtime.session_locks.take(session_id, self._runtime.config.timing.op_timeout_ms / 1_000):
                 entry = self._entries.get(session_id)
                 if entry is not None and self._needs_background_save(entry):
                     await self._save_last_value(entry, 0)

@@ -1,4 +1,4 @@
-"""What a host's calls of several steps share: they queue for a slot, read, take the session's turn, and try again."""
+"""What a host's calls of several steps share: they queue for a slot, read, take the session's lock, and try again."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class RetryingCall[T](Claim[T]):
 
     @abstractmethod
     async def _proceed(self) -> T | None:
-        """Take the steps that need the session's turn. Returns the result, or None if there is an `_obstacle`."""
+        """Take the steps that need the session's lock. Returns the result, or None if there is an `_obstacle`."""
 
     async def _claim(self) -> T:
         attempts, left_ms = 0, self._left_ms()
@@ -66,7 +66,7 @@ class RetryingCall[T](Claim[T]):
         try:
             await self._take_slot()
             await self._first_read()
-            return await self._in_turn()
+            return await self._under_lock()
         except Unavailable as refusal:
             if not is_transient(self._runtime, refusal):
                 raise
@@ -128,17 +128,17 @@ class RetryingCall[T](Claim[T]):
     async def _first_read(self) -> None:
         self._check(await self._read(self._left_ms()))
 
-    async def _in_turn(self) -> T | None:
-        turns = self._runtime.turns
-        if turns.take_if_free(self._session_id):
+    async def _under_lock(self) -> T | None:
+        locks = self._runtime.session_locks
+        if locks.take_if_free(self._session_id):
             try:
                 return await self._proceed()
             finally:
-                turns.give_back(self._session_id)
+                locks.give_back(self._session_id)
         async with AsyncExitStack() as stack:
             try:
                 async with self._long_wait():
-                    await stack.enter_async_context(turns.take(self._session_id, self._left_ms() / 1_000, self._nonce))
+                    await stack.enter_async_context(locks.take(self._session_id, self._left_ms() / 1_000, self._nonce))
             except TimeoutError:
                 detail = f"{self._node.node_id} is still binding or moving the session for another call"
                 self._obstacle = Rejected(Reason.SESSION_FROZEN, detail=detail, session_id=self._session_id)

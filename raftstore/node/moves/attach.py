@@ -90,12 +90,12 @@ class Attachment(Claim[Session]):
         self._judge_request(await self._read(self._left_ms()))
         while True:
             async with AsyncExitStack() as stack:
-                turn = self._runtime.turns.take(self._session_id, self._left_ms() / 1_000, self._nonce)
+                lock = self._runtime.session_locks.take(self._session_id, self._left_ms() / 1_000, self._nonce)
                 try:
-                    await stack.enter_async_context(turn)
+                    await stack.enter_async_context(lock)
                 except TimeoutError:
                     if self._is_late():
-                        raise self._why_no_turn() from None
+                        raise self._why_no_lock() from None
                     continue  # The loop's timer fired early by the node's clock.
                 if session := await self._steps():
                     return session
@@ -129,7 +129,7 @@ class Attachment(Claim[Session]):
             raise Unavailable(Reason.OVERLOADED, detail)
 
     def _must_give_way(self) -> bool:
-        return not self._has_begun and self._runtime.turns.is_overtaken(self._session_id, self._nonce)
+        return not self._has_begun and self._runtime.session_locks.is_overtaken(self._session_id, self._nonce)
 
     async def _try_step(self, record: SessionRecord | None) -> Session | None:
         """Return the session if this step bound it here, or None when it is time to read again."""
@@ -214,8 +214,8 @@ class Attachment(Claim[Session]):
         is_bound_so = record.owner == self._node.node_id and to_session(record).binding == self._binding
         return is_bound_so and self._nonce in (None, record.nonce)
 
-    def _why_no_turn(self) -> Rejected | Unavailable:
-        """Return the error for a call that timed out while waiting for its turn."""
+    def _why_no_lock(self) -> Rejected | Unavailable:
+        """Return the error for a call that timed out while waiting for the session's lock."""
         record = self._record()
         self._check(record)
         if self._obstacle is not None:
@@ -266,7 +266,7 @@ class Attachment(Claim[Session]):
         session = await self._propose(self._node._do(ops.take, fields, self._left_ms()))
         if released_by is not None:
             self._fetch.note_taken()
-            self._runtime.assign_after_turn(session.session_id, session.epoch)
+            self._runtime.assign_after_unlock(session.session_id, session.epoch)
         return session
 
     @property

@@ -461,7 +461,7 @@ class Drain(DrainBase):
             if record.state != FROZEN:
                 return record
             with (
-                runtime.turns.take_free((session_id,)) as free,
+                runtime.session_locks.take_free((session_id,)) as free,
                 suppress(RaftstoreError),
             ):  # The next round checks again.
                 if free and unclaimed_session(runtime, session_id):

@@ -199,10 +199,10 @@ class Takeovers:
         return [session_ids[:1], *(session_ids[at : at + size] for at in range(1, len(session_ids), size))]
 
     async def _take_part(self, gone: str, automatic: bool, session_ids: list[str]) -> bool:
-        """Take these sessions with one operation. Those whose turn another call holds follow one by one."""
+        """Take these sessions with one operation. Those whose lock another call holds follow one by one."""
         if len(session_ids) == 1:
             return await self._take_one(gone, automatic, session_ids[0])
-        with self._runtime.turns.take_free(session_ids) as free:
+        with self._runtime.session_locks.take_free(session_ids) as free:
             records = [record for one in session_ids if one in free and (record := living(self._runtime, one, gone))]
             if records and not await self._take_in_bulk(gone, automatic, records):
                 return False
@@ -219,7 +219,7 @@ class Takeovers:
         return self._may_go_on(gone, answer)
 
     async def _take_one(self, gone: str, automatic: bool, session_id: str) -> bool:
-        async with self._runtime.turns.take(session_id):
+        async with self._runtime.session_locks.take(session_id):
             record = living(self._runtime, session_id, gone)  # It may have been taken since the list was made.
             if record is None:
                 return True

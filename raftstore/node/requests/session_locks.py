@@ -2,8 +2,8 @@
 
 `attach`, a hand-over, the resume of a session that was moved here, and a takeover may all want the same session on this
 node. The machine would let only one of them win, so "never two owners" does not depend on this module. But it would
-reject the others, and the audit trail would show rejections that no caller caused. They therefore take turns, and each
-reads the session only once it has the turn.
+reject the others, and the audit trail would show rejections that no caller caused. They therefore share a lock, and
+each reads the session only once it has the lock.
 
 Among waiters with a nonce, the highest goes first, because it has the latest information on where the client is.
 """
@@ -20,7 +20,7 @@ from functools import partial
 
 @dataclass
 class _Queue:
-    """The holder of the turn for one session, and its waiters."""
+    """The holder of the lock for one session, and its waiters."""
 
     is_taken: bool = False
     waiting: list[int | None] = field(default_factory=list)  # the nonce of each waiter
@@ -30,52 +30,52 @@ class _Queue:
         return nonce is not None and any(other is not None and other > nonce for other in self.waiting)
 
 
-class SessionTurns:
+class SessionLocks:
     """A per-session lock that tasks on all event loops share. Any thread may use it."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._mutex = threading.Lock()
         self._queues: dict[str, _Queue] = {}
 
     @asynccontextmanager
     async def take(
         self, session_id: str, timeout_s: float | None = None, nonce: int | None = None
     ) -> AsyncIterator[None]:
-        """Hold the turn for this session for the duration of the block. Raises TimeoutError if the wait times out."""
-        with self._lock:
+        """Hold the lock for this session for the duration of the block. Raises TimeoutError if the wait times out."""
+        with self._mutex:
             queue = self._queues.setdefault(session_id, _Queue())
             queue.waiting.append(nonce)
-        has_turn = False
+        has_lock = False
         try:
-            if somebody_left := self._try_to_take(queue, nonce):  # Most turns are free, and need no timer.
+            if somebody_left := self._try_to_take(queue, nonce):  # Most locks are free, and need no timer.
                 async with asyncio.timeout(timeout_s):
                     while somebody_left:
                         await somebody_left.wait()
                         somebody_left = self._try_to_take(queue, nonce)
-            has_turn = True
+            has_lock = True
             yield
         finally:
-            self._leave(session_id, queue, nonce, has_turn)
+            self._leave(session_id, queue, nonce, has_lock)
 
     def is_in_use(self, session_id: str) -> bool:
-        """Return whether someone has the turn, or is waiting for it."""
+        """Return whether someone has the lock, or is waiting for it."""
         return session_id in self._queues
 
     def take_if_free(self, session_id: str) -> bool:
-        """Take the turn, unless someone has it or is waiting for it. After True, call `give_back` in any case."""
-        with self._lock:
+        """Take the lock, unless someone has it or is waiting for it. After True, call `give_back` in any case."""
+        with self._mutex:
             if session_id in self._queues:
                 return False
             self._queues[session_id] = _Queue(is_taken=True)
             return True
 
     def give_back(self, session_id: str) -> None:
-        """End a turn that `take_if_free` has begun."""
-        self._leave(session_id, self._queues[session_id], None, has_turn=True)
+        """Release a lock that `take_if_free` has taken."""
+        self._leave(session_id, self._queues[session_id], None, has_lock=True)
 
     @contextmanager
     def take_free(self, session_ids: Iterable[str]) -> Iterator[set[str]]:
-        """Hold the turns of the uncontended sessions for the duration of the block, and yield their ids."""
+        """Hold the locks of the uncontended sessions for the duration of the block, and yield their ids."""
         taken = list(filter(self.take_if_free, session_ids))
         try:
             yield set(taken)
@@ -84,8 +84,8 @@ class SessionTurns:
                 self.give_back(session_id)
 
     def _try_to_take(self, queue: _Queue, nonce: int | None) -> asyncio.Event | None:
-        """Take the turn and return None, or return what to wait for before the next attempt."""
-        with self._lock:
+        """Take the lock and return None, or return what to wait for before the next attempt."""
+        with self._mutex:
             if not queue.is_taken and not queue.has_higher(nonce):
                 queue.is_taken = True
                 queue.waiting.remove(nonce)
@@ -94,9 +94,9 @@ class SessionTurns:
             queue.to_wake.append(partial(asyncio.get_running_loop().call_soon_threadsafe, somebody_left.set))
             return somebody_left
 
-    def _leave(self, session_id: str, queue: _Queue, nonce: int | None, has_turn: bool) -> None:
-        with self._lock:
-            if has_turn:
+    def _leave(self, session_id: str, queue: _Queue, nonce: int | None, has_lock: bool) -> None:
+        with self._mutex:
+            if has_lock:
                 queue.is_taken = False
             else:
                 queue.waiting.remove(nonce)
@@ -110,14 +110,14 @@ class SessionTurns:
                 wake()
 
     def is_overtaken(self, session_id: str, nonce: int | None) -> bool:
-        """Return whether a call with a higher nonce is waiting for the turn."""
-        with self._lock:
+        """Return whether a call with a higher nonce is waiting for the lock."""
+        with self._mutex:
             queue = self._queues.get(session_id)
             return queue is not None and queue.has_higher(nonce)
 
     def defer(self, session_id: str, callback: Callable[[], object]) -> bool:
-        """Call `callback`, on any thread, when the next turn has ended. Returns False if the session is idle."""
-        with self._lock:
+        """Call `callback`, on any thread, when the lock is next released. Returns False if the session is idle."""
+        with self._mutex:
             queue = self._queues.get(session_id)
             if queue is not None:
                 queue.to_wake.append(callback)

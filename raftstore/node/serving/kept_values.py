@@ -6,7 +6,7 @@ Every later handle needs a binding by another process, and so does a restore. So
 copy of the directory, from before a crash that prevented its deletion, or from before a release that ignored it.
 
 **Why the session's next handle begins with it.** The values are loaded before the node joins. Until one is saved or
-dropped, this module has its session's turn, so logins, reconnects, arrivals and hand-overs wait. A drain waits too, and
+dropped, this module has its session's lock, so logins, reconnects, arrivals and hand-overs wait. A drain waits too, and
 other operations that would bind or move the session are refused. But a node that takes the session over before this
 one is back asks nobody, and the value is then lost.
 """
@@ -26,7 +26,7 @@ from raftstore.node.requests import polling
 from raftstore.node.requests.admission import Admission
 from raftstore.node.requests.overload import why_not_taken
 from raftstore.node.requests.scans import for_each
-from raftstore.node.requests.session_locks import SessionTurns
+from raftstore.node.requests.session_locks import SessionLocks
 from raftstore.ownership import SessionRecord
 from raftstore.ownership.records import FROZEN, lease_length_ms
 from raftstore.ownership.transitions import standing, succession
@@ -66,9 +66,9 @@ class KeptValues:
 
     _file: ValueFile  # set by `begin`
 
-    def __init__(self, runtime: Admission, turns: SessionTurns) -> None:
+    def __init__(self, runtime: Admission, session_locks: SessionLocks) -> None:
         self._runtime = runtime
-        self._turns = turns
+        self._session_locks = session_locks
         self._waiting: dict[str, KeptValue] = {}
         self._fates: Counter[_Fate] = Counter()
         self._saving: asyncio.Task[None] | None = None
@@ -94,7 +94,7 @@ class KeptValues:
     def begin(self, file: ValueFile, values: Sequence[KeptValue]) -> None:
         """Hold the sessions of the values that were in the file, and save those. Call this before the node joins."""
         self._file = file
-        self._waiting = {one.session_id: one for one in values if self._turns.take_if_free(one.session_id)}
+        self._waiting = {one.session_id: one for one in values if self._session_locks.take_if_free(one.session_id)}
         if self._waiting:
             self._saving = asyncio.get_running_loop().create_task(self._save_all())
 
@@ -129,7 +129,7 @@ class KeptValues:
             why = "the session's owner, binding or value has changed since the node's stop"
             log.log(level, "the last value of session %s was not saved, because %s", kept.session_id, why)
         del self._waiting[kept.session_id]
-        self._turns.give_back(kept.session_id)
+        self._session_locks.give_back(kept.session_id)
         return True
 
     async def _try_to_save(self, kept: KeptValue) -> _Fate | None:

@@ -5,7 +5,7 @@ So whatever would bind, write, move or stop the session here must consult it.
 
 | stage | the session | it ends when |
 |---|---|---|
-| QUEUED | is still served | the program has room, and the session's turn is free |
+| QUEUED | is still served | the program has room, and the session's lock is free |
 | RELEASING | is off the list, and this node proposes no binding | `on_release` and the last promise have ended |
 | OFFERED | may be taken at its version, and this node proposes nothing | all takers have withdrawn, or time is up |
 | KEEPING | may still be taken, but this node proposes `keep` until it is closed | |

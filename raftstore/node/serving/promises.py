@@ -96,7 +96,7 @@ class Promises:
 
     @contextmanager
     def withheld(self, session_id: str) -> Iterator[None]:
-        """Make no promise for the session during the block, which opens its handle. The caller has its turn."""
+        """Make no promise for the session during the block, which opens its handle. The caller has its lock."""
         self._withheld.add(session_id)
         try:
             yield

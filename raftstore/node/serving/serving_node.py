@@ -15,7 +15,7 @@ from raftstore.node.environment import Environment
 from raftstore.node.requests.admission import Admission
 from raftstore.node.requests.overload import why_not_taken
 from raftstore.node.requests.scans import living
-from raftstore.node.requests.session_locks import SessionTurns
+from raftstore.node.requests.session_locks import SessionLocks
 from raftstore.node.requests.ungated import why_held
 from raftstore.node.serving.application import Applications
 from raftstore.node.serving.attached_gateway import AttachedGateway
@@ -57,8 +57,8 @@ class ServingNode(Admission):
         self.releases = Releases(self, self.application, self.promises, self.open_releases)
         self.give_up = self.releases.give_up
         self.lease_regained = LeaseRegained(self, self.application, self.assigned)
-        self.turns = SessionTurns()
-        self.kept_values = KeptValues(self, self.turns)
+        self.session_locks = SessionLocks()
+        self.kept_values = KeptValues(self, self.session_locks)
 
     def _are_all_leaving(self) -> bool:
         """Return whether the node is stopping, drained, failed or without its lease. Any thread may call this.
@@ -134,12 +134,12 @@ class ServingNode(Admission):
 
         If `attach` is fetching the session, it also resumes it, so the application is notified after that.
         """
-        if record.state != FROZEN or not self.assign_after_turn(record.session_id, record.epoch):
+        if record.state != FROZEN or not self.assign_after_unlock(record.session_id, record.epoch):
             self.application.assigned(to_session(record))
 
-    def assign_after_turn(self, session_id: str, epoch: int) -> bool:
-        """Report an arrival after the session's turn. Returns False if nobody has that. Any thread may call this."""
-        return self.turns.defer(session_id, partial(self.post, partial(self._arrived, session_id, epoch)))
+    def assign_after_unlock(self, session_id: str, epoch: int) -> bool:
+        """Report an arrival once the session's lock is free. Returns False if it already is. Any thread may call this."""
+        return self.session_locks.defer(session_id, partial(self.post, partial(self._arrived, session_id, epoch)))
 
     def _arrived(self, session_id: str, epoch: int) -> None:
         """Notify the application of a session that was moved here, in its current state, unless it has moved on."""
@@ -185,7 +185,7 @@ class ServingNode(Admission):
             if self.core.owned.revoke(record.session_id, LATE_COMMIT):
                 # Other callers may know that it was owned: they bound or renewed it since, or `attach` found it here.
                 self.fenced([(record.session_id, record.epoch)], LATE_COMMIT)
-            if not ticket.request.is_callers:  # A host's call has the session's turn, so its binding is the newest.
+            if not ticket.request.is_callers:  # A host's call has the session's lock, so its binding is the newest.
                 self.core.replica.on_binding(ticket.request, record, False)
             self.committed_late(ticket.seq, record)
 

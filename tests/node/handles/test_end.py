@@ -263,15 +263,15 @@ async def test_a_session_that_ends_with_its_owner_is_waited_for():
 
 async def test_a_later_life_is_left_alone(monkeypatch):
     async with servers() as (first, second, third):
-        previous, handles, in_turn = await first.login(), [], End._in_turn
+        previous, handles, under_lock = await first.login(), [], End._under_lock
 
         async def after_a_login(self):
             if not handles:
                 handles.append(await third.login())
                 await self._read(PATIENCE_MS)
-            return await in_turn(self)
+            return await under_lock(self)
 
-        monkeypatch.setattr(End, "_in_turn", after_a_login)
+        monkeypatch.setattr(End, "_under_lock", after_a_login)
         assert await end(second) is True
         assert (previous.is_live, handles[0].is_live) == (False, True)
 

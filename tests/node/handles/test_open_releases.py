@@ -264,12 +264,12 @@ async def test_a_release_for_an_end_goes_only_to_another_end(patient_owner):
 async def test_a_request_that_is_withdrawn_in_the_queue_disturbs_nobody():
     async with servers() as (old, new, _):
         handle, runtime = await old.login(), old.node._runtime
-        assert runtime.turns.take_if_free("alice")
+        assert runtime.session_locks.take_if_free("alice")
         call = asyncio.create_task(new.reconnect(counter=1))
         await until(lambda: runtime.open_releases.get("alice"))
         call.cancel()
         await until(lambda: not runtime.open_releases.get("alice").askers)
-        runtime.turns.give_back("alice")
+        runtime.session_locks.give_back("alice")
         await until(lambda: not runtime.open_releases.get("alice"))
         assert handle
 

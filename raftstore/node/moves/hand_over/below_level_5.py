@@ -21,7 +21,7 @@ log = logging.getLogger("raftstore.node")
 
 
 async def migrate_on_request(runtime: ServingNode, to: str, asked: HandOverRequest) -> Migrated | Declined:
-    """Move a session to the node that has asked for it. The request has passed its checks, and has the session's turn.
+    """Move a session to the node that has asked for it. The request has passed its checks, and has the session's lock.
 
     The freeze carries the request's deadline, because a node of 0.10.0 refuses its caller once the log has passed that.
     """

@@ -6,7 +6,7 @@ the last value. It proposes nothing. The other node then *takes* that version wi
 
 All possible checks come first, because a release interrupts the client. A request then waits until the application has
 room for the release. In a crowd, one that would not get through before its deadline is therefore refused while its
-client is still served. It also waits for the session's turn, so a call that is binding the session here spends its
+client is still served. It also waits for the session's lock, so a call that is binding the session here spends its
 proof before the request is checked again.
 """
 
@@ -34,9 +34,9 @@ from raftstore.protocol import ops
 from raftstore.system.tasks import TaskSet
 from raftstore.types import Reason
 
-# How long a request waits for its turn. The call that has the turn may be waiting for the requesting node, which then
-# retries.
-HAND_OVER_TURN_MAX_S = 0.25
+# How long a request waits for the session's lock. The call that has it may be waiting for the requesting node, which
+# then retries.
+HAND_OVER_LOCK_WAIT_MAX_S = 0.25
 # How much of a request's time is kept for the steps after its release. Of a short one, it is a quarter.
 MOVE_RESERVE_S = 1.0
 
@@ -79,7 +79,7 @@ class HandOvers:
     async def _release(self, release: OpenRelease, asked: HandOverRequest) -> None:
         refusal: Declined | None = None
         try:
-            refusal = await self._when_admitted(asked, partial(self._release_in_turn, release))
+            refusal = await self._when_admitted(asked, partial(self._release_under_lock, release))
         finally:
             if release.offer is None:
                 self._open_releases.abandon(release, refusal or _INTERRUPTED)
@@ -93,24 +93,24 @@ class HandOvers:
         asker.respond(await self._when_admitted(asker.request, migrate))
 
     async def _when_admitted[T](self, asked: HandOverRequest, work: Callable[[], Awaitable[T]]) -> T | Declined:
-        """Do the work once the application has room for it, and in the session's turn."""
+        """Do the work once the application has room for it, and under the session's lock."""
         runtime, session_id = self._runtime, asked.session_id
         async with runtime.application.room_to_release(session_id, _time_for_release_s(runtime, asked)) as has_room:
             if not has_room:
                 detail = f"{runtime.node_id} is still serving the session, because its on_release is busy with others"
                 return Declined(Reason.OVERLOADED, detail, HAND_OVER_AGAIN_MS)
-            if runtime.turns.take_if_free(session_id):
+            if runtime.session_locks.take_if_free(session_id):
                 try:
                     return await work()
                 finally:
-                    runtime.turns.give_back(session_id)
+                    runtime.session_locks.give_back(session_id)
             try:
-                async with runtime.turns.take(session_id, HAND_OVER_TURN_MAX_S, asked.nonce):
+                async with runtime.session_locks.take(session_id, HAND_OVER_LOCK_WAIT_MAX_S, asked.nonce):
                     return await work()
             except TimeoutError:
                 return Declined(Reason.SESSION_FROZEN, f"{runtime.node_id} is currently binding or moving the session")
 
-    async def _release_in_turn(self, release: OpenRelease) -> Declined | None:
+    async def _release_under_lock(self, release: OpenRelease) -> Declined | None:
         """Release the session for those askers that may still have it, and offer it to them."""
         runtime = self._runtime
         for asker in list(release.askers.values()):
