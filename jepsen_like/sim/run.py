@@ -256,7 +256,7 @@ class Simulation:
 
     def _check_bounds(self, process: Process) -> None:
         core, limits = process.core, self.world.config.limits
-        reserve = proposals.UPKEEP_OPS_MAX if "limits.pending_ops_max" in self.world.plan.bounds else 0
+        reserve = proposals.PRIORITY_OPS_MAX if "limits.pending_ops_max" in self.world.plan.bounds else 0
         # A node never refuses its own detaches, and has one for each session at most, also for those that fill the log.
         requests = (ticket.request for ticket in core.proposals._pending.values())
         reserve += max(self.world.plan.keys, len({one.session_id for one in requests if one.op.name == "detach"}))

@@ -514,8 +514,8 @@ class LeaseKeeper:
         now_ns = self._clock.now_ns()
         self._awake_until_ns = now_ns + self._loop_stall_max_ns()
         self._extend(self._earlier_end_ns())
-        if self._core.short_lease.pulses.until_ns() <= now_ns:
-            self._core.short_lease.pulse_now()
+        if self._core.short_lease.heartbeats.until_ns() <= now_ns:
+            self._core.short_lease.send_heartbeat_now()
 
     def _extend(self, lease_until_ns: int) -> None:
         """Keep `owns` true for longer. If it has been false in between, all sessions are dropped first."""
@@ -540,7 +540,7 @@ class LeaseKeeper:
         """Return the expiry of the logged lease or of the short lease, whichever is earlier."""
         if self.logged.early_ends != self._replica.early_ends:
             return 0
-        short_until_ns: int = self._core.short_lease.pulses.until_ns()
+        short_until_ns: int = self._core.short_lease.heartbeats.until_ns()
         return min(self.logged.until_ns, short_until_ns)
 
     def extend(self) -> None:

@@ -46,7 +46,7 @@ GROUPS_IN_FLIGHT_MAX = 4  # With this many groups in flight, operations accumula
 UNKNOWN_OPS_MAX = 65_536  # how many operations of unknown outcome are remembered. At this limit, new ones are refused.
 # The extra allowance of operations for a gateway, a drain or a takeover, so that callers cannot crowd out renewals and
 # moves (node/requests/overload.py). The next one is refused with OVERLOADED.
-UPKEEP_OPS_MAX = 8_192
+PRIORITY_OPS_MAX = 8_192
 DECIDED_OPS_MAX = 4_096  # how many results are kept for `outcome` after their callers were answered "unknown"
 
 SEQ_BITS: Final = 63  # enough for any sequence number
@@ -120,11 +120,11 @@ class Request:
         "deadline_ms",
         "fields",
         "gives_up",
+        "has_priority",
         "is_callers",
         "is_in_release",
         "is_own_version",
         "is_released",
-        "is_upkeep",
         "op",
         "passes_stop",
         "seen_proofs",
@@ -151,7 +151,9 @@ class Request:
         self.gives_up = op.gives_up  # whether this node stops acting for the session before it sends the operation
         self.is_released = op.released_at > 0 and self.fields[op.released_at] is not None  # by the session's owner
         self.seen_proofs: int | None = None  # for a host's reconnect: `spent_proofs` at the expected version
-        self.is_upkeep = False  # whether it is for a gateway, drain or takeover (raftstore/node/requests/overload.py)
+        self.has_priority = (
+            False  # whether it is for a gateway, drain or takeover (raftstore/node/requests/overload.py)
+        )
         self.is_callers = False  # whether it comes from the low-level or HTTP API, whose caller serves the binding
         self.passes_stop = op is ops.renew  # whether a stopping node accepts it while its releases last
         # These two are for raftstore/node/serving/releases.py.
@@ -177,7 +179,7 @@ class Requests:
         asked_by: str | None = None,
     ) -> None:
         self.asked_by = asked_by
-        self.is_upkeep = False
+        self.has_priority = False
         self._config = config
         self._current_map = current_map
         # The TTL bounds, and the cluster map that they came from. Any thread may replace both atomically.
@@ -185,10 +187,10 @@ class Requests:
         self._ttl_ms: tuple[ClusterMap | None, ops.Number] = None, first
         self.timeout_ms = ops.Number("timeout_ms", 1, config.timing.op_timeout_max_ms, optional=True)
 
-    def for_upkeep(self) -> Requests:
+    def with_priority(self) -> Requests:
         """Return a factory for the same requests, which a node accepts even when it is overloaded."""
         requests = Requests(self._config, self._current_map, self.asked_by)
-        requests.is_upkeep = True
+        requests.has_priority = True
         return requests
 
     def make(self, op: ops.Operation, fields: tuple[Any, ...] = (), timeout_ms: Any = None) -> Request:
@@ -214,7 +216,7 @@ class Requests:
         op.validate(fields)
         self.timeout_ms.validate(timeout_ms)
         request = Request(op, fields, timeout_ms, self.asked_by)
-        request.is_upkeep = self.is_upkeep
+        request.has_priority = self.has_priority
         if op.ttl_at:
             request.additions = op.adding(ops.AS_DEADLINE if has_ttl else ops.LASTING)
         return request
@@ -319,7 +321,7 @@ class Proposals:
     def has_reserve(self) -> bool:
         """Whether there is room for one more operation from a gateway, a drain or a takeover."""
         beyond = max(len(self._pending) - self._pending_ops_max, len(self._unknown) - UNKNOWN_OPS_MAX)
-        return beyond < UPKEEP_OPS_MAX
+        return beyond < PRIORITY_OPS_MAX
 
     @property
     def unsent_count(self) -> int:

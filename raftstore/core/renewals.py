@@ -15,12 +15,12 @@ from __future__ import annotations
 
 RESERVE_MS = 800  # what remains of a 1,200 ms lease after a third of it has passed
 RENEWAL_INTERVAL_MIN_MS = 100
-PULSES_PER_LEASE = 5
+HEARTBEATS_PER_LEASE = 5
 
 
-def pulse_interval_ms(short_lease_ms: int) -> int:
+def lease_heartbeat_interval_ms(short_lease_ms: int) -> int:
     """Return how often a node asks for a short lease of this length."""
-    return max(1, short_lease_ms // PULSES_PER_LEASE)
+    return max(1, short_lease_ms // HEARTBEATS_PER_LEASE)
 
 
 def renewal_interval_ms(lease_ms: int, short_lease_ms: int = 0) -> int:

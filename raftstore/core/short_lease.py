@@ -5,7 +5,7 @@ logged lease can therefore be long, and outlast a stall of all disks. Other node
 died, because the cluster ends it early. A logged lease is identified by the index of the entry that granted it.
 
 1. A leaseholder sends *lease heartbeats* to all seats, naming its logged lease. They are called `pulse` on the wire
-   (`Pulses`).
+   (`LeaseHeartbeats`).
 2. A voter answers with a *promise* not to withdraw for one short lease (`Voter`). With the promises of a majority, the
    leaseholder's short lease is measured from before it sent the heartbeat.
 3. A voter whose promise has expired *withdraws*, and notifies all nodes. It never again promises for that logged lease
@@ -63,7 +63,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftstore.core.lease import AFTER_ALL_NS, OWN_TIMEOUT_MS
 from raftstore.core.proposals import Request, Ticket
-from raftstore.core.renewals import pulse_interval_ms
+from raftstore.core.renewals import lease_heartbeat_interval_ms
 from raftstore.core.timers import StepTimer
 from raftstore.ownership.records import NodeRecord, Params
 from raftstore.protocol import ops
@@ -88,7 +88,7 @@ def voter_ns(params: Params) -> int:
 
 
 def _interval_ns(params: Params) -> int:
-    return pulse_interval_ms(int(params["short_lease_ms"])) * _MILLION
+    return lease_heartbeat_interval_ms(int(params["short_lease_ms"])) * _MILLION
 
 
 class Reported(NamedTuple):
@@ -116,7 +116,7 @@ def _applied_seats(core: Core) -> dict[str, int]:
     return {} if cluster_map is None else cluster_map.seats
 
 
-class Pulses:
+class LeaseHeartbeats:
     """This node as a leaseholder: it sends lease heartbeats, and tracks how long the promises last."""
 
     def __init__(self, core: Core) -> None:
@@ -148,10 +148,10 @@ class Pulses:
         lease = self._lease_index()
         if not lease or core.lease.why_withheld is not None:
             return
-        pulse = {"type": "pulse", "incarnation": core.incarnation, "sent_ns": now_ns, "lease": lease}
+        heartbeat = {"type": "pulse", "incarnation": core.incarnation, "sent_ns": now_ns, "lease": lease}
         for voter in _applied_seats(core):
             if voter != core.node_id:
-                core.exchange.send(voter, pulse)
+                core.exchange.send(voter, heartbeat)
         self._take_promise(core.node_id, Reported(core.store_id, now_ns))
 
     def take_answer(self, voter: str, store_id: int, answer: Mapping[str, Any]) -> None:
@@ -187,12 +187,12 @@ class Voter:
     def _refuses(self, leaseholder: str, lease: int) -> bool:
         return lease <= self._withdrawn.get(leaseholder, self._refused_at_start)
 
-    def answer(self, leaseholder: str, pulse: Mapping[str, Any]) -> None:
+    def answer(self, leaseholder: str, heartbeat: Mapping[str, Any]) -> None:
         """Answer a heartbeat with a promise, unless this node has withdrawn from the lease that it names."""
-        is_promised = not self._refuses(leaseholder, pulse["lease"])
+        is_promised = not self._refuses(leaseholder, heartbeat["lease"])
         if is_promised:
             self._promised_ns[leaseholder] = self._core.clock.now_ns()
-        self._core.exchange.send(leaseholder, {**pulse, "type": "pulse_response", "is_promised": int(is_promised)})
+        self._core.exchange.send(leaseholder, {**heartbeat, "type": "pulse_response", "is_promised": int(is_promised)})
 
     def check(self, now_ns: int) -> int:
         """Withdraw, or repeat the withdrawal, wherever a promise has expired. Returns when the next one expires."""
@@ -286,7 +286,7 @@ class ShortLease:
 
     def __init__(self, core: Core, loop: asyncio.AbstractEventLoop) -> None:
         self._core = core
-        self.pulses = Pulses(core)
+        self.heartbeats = LeaseHeartbeats(core)
         self.voter = Voter(core)
         self.early_ends = EarlyEnds(core)
         self._started_ns = core.clock.now_ns()
@@ -298,9 +298,9 @@ class ShortLease:
         if not self._is_running:
             self._work()
 
-    def pulse_now(self) -> None:
+    def send_heartbeat_now(self) -> None:
         """Send a heartbeat now, because this node has acquired a logged lease and lacks the short one."""
-        self.pulses.due_ns = 0
+        self.heartbeats.due_ns = 0
         self._work()
 
     def _work(self) -> None:
@@ -311,11 +311,11 @@ class ShortLease:
                 core.lease.extend()  # The short lease was switched off, so only the logged lease counts.
             return
         now_ns = core.clock.now_ns()
-        if now_ns >= self.pulses.due_ns:
-            self.pulses.send(now_ns)
+        if now_ns >= self.heartbeats.due_ns:
+            self.heartbeats.send(now_ns)
         next_ns = self.voter.check(now_ns)
         self.early_ends.propose()
-        self._timer.set(min(next_ns, self.pulses.due_ns))
+        self._timer.set(min(next_ns, self.heartbeats.due_ns))
 
     def cancel(self) -> None:
         """Cancel the timer, because the node is stopping."""
@@ -330,7 +330,7 @@ class ShortLease:
         if message["type"] == "pulse":
             self.voter.answer(peer_id, message)
         elif message["type"] == "pulse_response":
-            self.pulses.take_answer(peer_id, peer.store_id, message)
+            self.heartbeats.take_answer(peer_id, peer.store_id, message)
         else:
             leaseholder = message["node"].decode(errors="replace")
             self.early_ends.note(leaseholder, peer_id, Reported(peer.store_id, message["lease"]))

@@ -385,7 +385,9 @@ class Reconciler:
         elif step.action is Action.CREATE:
             version = None if session is None else session.state_version
             ttl_ms = self._sessions.ttl_ms
-            await self._store.upkeep.create(session_id, binding=step.binding, ttl_ms=ttl_ms, expected_version=version)
+            await self._store.priority_node.create(
+                session_id, binding=step.binding, ttl_ms=ttl_ms, expected_version=version
+            )
         elif step.action is Action.FETCH:
             await self._fetch(session_id)
         elif step.action is Action.INSTALL:
@@ -405,7 +407,7 @@ class Reconciler:
 
     async def _change(self, session: Session, step: NextAction) -> None:
         """Take a step that changes a session of this node."""
-        node = self._store.upkeep
+        node = self._store.priority_node
         session_id = session.session_id
         version = session.state_version
         match step.action:
@@ -433,7 +435,9 @@ class Reconciler:
         session_id = session.session_id
         await asyncio.sleep(GUARD_S)  # The node may be about to give it up. If so, this lets `release_session` run.
         if not self._is_being_given_up(session) and not self._node.owns(session_id):
-            await self._store.upkeep.reattach(session_id, expected_version=session.state_version, binding=binding)
+            await self._store.priority_node.reattach(
+                session_id, expected_version=session.state_version, binding=binding
+            )
 
     async def _install(self, session: Session, entry: bytes) -> None:
         """Serve a client. If that fails twice, pass it to another gateway that can hear it."""

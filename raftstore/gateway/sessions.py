@@ -71,7 +71,7 @@ class GatewaySessions:
         """Hand a session to another gateway, on this gateway's own initiative."""
         self._moving.add(session.session_id)
         try:
-            await self._store.upkeep.migrate(session.session_id, expected_version=session.state_version, to=to)
+            await self._store.priority_node.migrate(session.session_id, expected_version=session.state_version, to=to)
         finally:
             self._moving.discard(session.session_id)
 
@@ -81,7 +81,7 @@ class GatewaySessions:
 
     async def set_value(self, session: Session, value: bytes) -> Session:
         """Replace the value of a session of this node."""
-        node = self._store.upkeep
+        node = self._store.priority_node
         return await node.set_value(session.session_id, expected_version=session.state_version, value=value)
 
     async def pass_on(self, session: Session) -> bool:
@@ -91,7 +91,7 @@ class GatewaySessions:
         ordinary move, so the session is released here before another node can get it. The virtual IP may even go to a
         less healthy gateway, because no client is served without it.
         """
-        node = self._store.upkeep
+        node = self._store.priority_node
         session_id = session.session_id
         binding = session.binding or NOWHERE
         tried = sorted({*refusers_of(session), node.node_id})
@@ -110,6 +110,6 @@ class GatewaySessions:
         binding = session.binding or NOWHERE
         if binding.transport_id.startswith(REFUSED_BY):
             binding = binding._replace(transport_id=NOWHERE.transport_id)
-            await self._store.upkeep.reattach(
+            await self._store.priority_node.reattach(
                 session.session_id, expected_version=session.state_version, binding=binding
             )

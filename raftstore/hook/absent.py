@@ -62,7 +62,7 @@ class AbsentClients:
         """Keep a session from expiring, because it could not be released. The next lists may detach it again."""
         if session is not None and session.state is SessionState.RECOVERING and session.last_binding is not None:
             version, binding = session.state_version, session.last_binding
-            await self._store.upkeep.reattach(session.session_id, expected_version=version, binding=binding)
+            await self._store.priority_node.reattach(session.session_id, expected_version=version, binding=binding)
 
     def note_released(self, session_id: str) -> None:
         """Forget a session whose client is certainly gone."""

@@ -217,7 +217,7 @@ class Admission:
         at_once = min(limits.changes_max, limits.bytes_max // (ID_CHARS_MAX + TABLE_VALUE_BYTES_MAX))
         try:
             for some in batched(changes.items(), at_once, strict=False):
-                version = await self._store.upkeep.change_table(version, dict(some))
+                version = await self._store.priority_node.change_table(version, dict(some))
         except RaftstoreError as problem:
             if not (isinstance(problem, Rejected) and problem.reason is Reason.VERSION_MISMATCH):
                 self._is_shared.note(f"the other gateways may not know whom it denies: {problem}")
@@ -265,7 +265,7 @@ class Admission:
         if origin is None or session is None or session.binding != binding or not self._node.owns(session_id):
             return
         try:
-            await self._store.upkeep.detach(session_id, expected_version=session.state_version, reason=DENIED)
+            await self._store.priority_node.detach(session_id, expected_version=session.state_version, reason=DENIED)
         except RaftstoreError as problem:
             log.warning("%s cannot disconnect %s yet, which is denied: %s", self._node.node_id, session_id, problem)
         else:

@@ -324,7 +324,7 @@ class Hook:
         await self._is_reset.wait()
         try:
             if session.state is SessionState.FROZEN:
-                session = await take_up(self._store.upkeep, session, session.last_binding)
+                session = await take_up(self._store.priority_node, session, session.last_binding)
             self._clients.unacquired.add(session_id)
             await self._wait_until_reported(session)
             try:
@@ -353,7 +353,9 @@ class Hook:
         if renewed is not None and renewed.binding == session.binding:
             session = renewed
         if not await self._sessions.pass_on(session):
-            await self._store.upkeep.detach(session_id, expected_version=session.state_version, reason=NOT_ACQUIRED)
+            await self._store.priority_node.detach(
+                session_id, expected_version=session.state_version, reason=NOT_ACQUIRED
+            )
             self._refused[session_id] = why
 
     async def _attached_here(self, session_id: str, epoch: int | None = None) -> Session | None:
@@ -477,7 +479,9 @@ class Hook:
             if session is None or session.binding is None or self.node.owns(session_id):
                 return
             version = session.state_version
-            session = await self._store.upkeep.reattach(session_id, expected_version=version, binding=session.binding)
+            session = await self._store.priority_node.reattach(
+                session_id, expected_version=version, binding=session.binding
+            )
         if session_id in self._clients.unacquired:
             self._spawn(session_id, self._acquire(session))
 
@@ -490,7 +494,7 @@ class Hook:
         session = await self._sessions.get(session_id)
         if session is not None and self.node.owns(session_id):
             ttl_ms = self._sessions.ttl_ms
-            await self._store.upkeep.renew(session_id, expected_version=session.state_version, ttl_ms=ttl_ms)
+            await self._store.priority_node.renew(session_id, expected_version=session.state_version, ttl_ms=ttl_ms)
 
     async def _evacuate(self) -> None:
         """Move the clients to other gateways, as long as healthier ones exist."""
@@ -501,7 +505,7 @@ class Hook:
         session = await self._attached_here(session_id)
         target = self._health.refuge().preferred_node(session_id)
         if session is not None and target is not None:
-            await self._store.upkeep.migrate(session_id, expected_version=session.state_version, to=target)
+            await self._store.priority_node.migrate(session_id, expected_version=session.state_version, to=target)
 
 
 def _as_served_by(node_id: str, served: Session | None, current: Session | None) -> Session | None:

@@ -334,7 +334,7 @@ class VpnWatch:
         if session is None or not self._node.lease_until_ns:
             return False
         if reason != NO_CLIENT:
-            await self._store.upkeep.detach(name, expected_version=session.state_version, reason=reason)
+            await self._store.priority_node.detach(name, expected_version=session.state_version, reason=reason)
         elif not await self._absent.detach(session):
             return False
         log.info("%s has detached session %s because of its hook's list: %s", self._node.node_id, name, reason)

@@ -78,23 +78,23 @@ class Watchdog:
 
     def check(self) -> None:
         """Report a stall if the loop's last tick is too long ago."""
-        pulse_ns = self._last_tick_ns()
-        stalled_ns = self._clock.now_ns() - pulse_ns
-        if stalled_ns > self._limit_ns(pulse_ns) and pulse_ns != self._reported_for_ns:
-            self._reported_for_ns = pulse_ns
+        tick_ns = self._last_tick_ns()
+        stalled_ns = self._clock.now_ns() - tick_ns
+        if stalled_ns > self._limit_ns(tick_ns) and tick_ns != self._reported_for_ns:
+            self._reported_for_ns = tick_ns
             self._on_stall(stalled_ns // 1_000_000)
 
-    def _limit_ns(self, pulse_ns: int) -> int:
-        """Return how long a stall that began at `pulse_ns` may last."""
-        lease_ns = 0 if self._lease_until_ns is None else self._lease_until_ns() - pulse_ns
+    def _limit_ns(self, tick_ns: int) -> int:
+        """Return how long a stall that began at `tick_ns` may last."""
+        lease_ns = 0 if self._lease_until_ns is None else self._lease_until_ns() - tick_ns
         if lease_ns <= 0:
             return self._stall_max_ns
         return min(self._stall_max_ns, max(lease_ns, FITTING_STALL_LIMIT_MIN_MS * 1_000_000))
 
     def _until_next_check_ns(self) -> int:
         interval_ns = self._stall_max_ns // CHECKS_PER_STALL
-        pulse_ns = self._last_tick_ns()
-        left_ns = pulse_ns + self._limit_ns(pulse_ns) - self._clock.now_ns()
+        tick_ns = self._last_tick_ns()
+        left_ns = tick_ns + self._limit_ns(tick_ns) - self._clock.now_ns()
         is_due_sooner = self._lease_until_ns is not None and 0 <= left_ns < interval_ns
         return left_ns + 1_000_000 if is_due_sooner else interval_ns
 

@@ -8,7 +8,7 @@ They may call the public methods of `Node`. Everything else goes through `Gatewa
 | attaches itself, and configures the node | `attach`, `steer`, `withhold_lease` and others |
 | reads leases, owners and the node's condition | `leases`, `not_held`, `owner_of`, `why_drained` and others |
 | compares itself with other gateways | `fitter_others`, `equal_others`, `reports_of_others` and others |
-| changes sessions | `upkeep`, `fetch`, `drain_before_stop`, and the function `take_up` |
+| changes sessions | `priority_node`, `fetch`, `drain_before_stop`, and the function `take_up` |
 | reports its state to the other nodes | `report` |
 
 The node stores these settings in one `AttachedGateway`. Nothing here allows a node to act for a session. Only
@@ -381,14 +381,14 @@ class GatewayApi:
 
     # --- changing sessions --------------------------------------------------------------------------------------------
     @property
-    def upkeep(self) -> Node:
+    def priority_node(self) -> Node:
         """The node to use for the gateway's own operations, which it accepts even while it is overloaded."""
-        return self.node._for_upkeep()
+        return self.node._with_priority()
 
     async def fetch(self, session_id: str, binding: Binding) -> None:
         """Bring a session here as `Node.attach` does, even if it has only just arrived at its current owner."""
         timeout_ms = self.node.config.timing.op_timeout_ms
-        await Attachment(self.upkeep, session_id, binding, None, is_certain=True).run(timeout_ms)
+        await Attachment(self.priority_node, session_id, binding, None, is_certain=True).run(timeout_ms)
 
     def lock_if_free(self, session_id: str) -> AbstractContextManager[Collection[str]]:
         """Return a context in which an `attach` of the session waits. Its value is empty if one is already running."""
@@ -403,7 +403,7 @@ class GatewayApi:
         if runtime.owned.is_giving_up(session_id) or not runtime.session_locks.take_if_free(session_id):
             return False
         try:
-            node = self.upkeep
+            node = self.priority_node
             request = node._requests.make(ops.detach, (session_id, session.state_version, reason))
             await node._propose(node._opened(), request)
         finally:
@@ -559,7 +559,7 @@ class Reporter:
         return max(previous.released_ms, min(self._clean_ms, last_fence_ms + 1) if last_fence_ms else 0)
 
     async def _write(self, report: GatewayReport) -> None:
-        node = self._node._for_upkeep()
+        node = self._node._with_priority()
         changes = [(GATEWAYS + node.node_id, report.encode())]
         await node._propose(node._opened(), node._requests.make(ops.change_table, (node.table().version, changes)))
 

@@ -256,10 +256,10 @@ class Node(NodeApi):
         same._requests = Requests(self.config, self._runtime.current_map, name)
         return same
 
-    def _for_upkeep(self) -> Self:
+    def _with_priority(self) -> Self:
         """Return a view of this running node for its gateway, whose operations are accepted even under overload."""
         same = copy.copy(self)
-        same._requests = self._requests.for_upkeep()
+        same._requests = self._requests.with_priority()
         return same
 
     async def wait_ready(self, wait_ms: int) -> None:
@@ -335,7 +335,7 @@ class Node(NodeApi):
         if op is ops.attach:
             session_id, binding, nonce, *options = request.fields
             timeout = self.config.timing.op_timeout_ms if timeout_ms is None else timeout_ms
-            caller = self._for_upkeep() if is_login_on_low_disk(runtime.core, runtime.gateway) else self
+            caller = self._with_priority() if is_login_on_low_disk(runtime.core, runtime.gateway) else self
             return Attachment(caller, session_id, Binding(*binding), nonce, AttachOptions(*options)).run(timeout)
         if request.gives_up and (runtime.application.needs_release() or request.asked_by):
             return self._give_up(runtime, request)  # The program must be notified.

@@ -46,7 +46,7 @@ from collections.abc import Callable
 from raftstore.members import read_map_entry
 from raftstore.raft.journal import NEW_MAP, DiskState
 from raftstore.raft.messages import Message
-from raftstore.raft.pysyncobj_adapter import CANDIDATE, FOLLOWER, LEADER, InvariantViolation, Seams
+from raftstore.raft.pysyncobj_adapter import CANDIDATE, FOLLOWER, LEADER, InvariantViolation, SyncObjAdapter
 
 LONG_AGO_NS = -(1 << 62)  # earlier than any clock reading
 ORDINARY_FAILURES = 3  # This many elections may fail by chance. After that, a node backs off.
@@ -55,7 +55,7 @@ CALM_NS = 10_000_000_000  # A follower forgets failed elections if it hears from
 BOOTSTRAP_INDEX = BOOTSTRAP_TERM = 1  # the log index and term of the first cluster map
 
 
-class Elections(Seams, ABC):
+class Elections(SyncObjAdapter, ABC):
     """The layer of the Raft node that campaigns and votes."""
 
     def _prepare_elections(self, cluster_ms: Callable[[], int | None]) -> None:

@@ -1,9 +1,9 @@
 """Connects the Raft node to PySyncObj. No other module reads or writes the private state of that library.
 
 raftstore uses the Raft state and the role transitions of `pysyncobj.SyncObj`, and replaces most of the rest. PySyncObj
-keeps that state in private attributes with names such as `_SyncObj__raftState`. The class `Seams` gives each of them a
-readable name and a type, and disables the methods that are unsafe. The modules above build on these names, except that
-`node.py` calls three private methods itself.
+keeps that state in private attributes with names such as `_SyncObj__raftState`. The class `SyncObjAdapter` gives each
+of them a readable name and a type, and disables the methods that are unsafe. The modules above build on these names,
+except that `node.py` calls three private methods itself.
 
 Another version of PySyncObj may use the same names for other things. This module therefore refuses to be imported with
 any version but the one whose source was reviewed. docs/internals/divergence.md lists every defect of the original, with
@@ -113,7 +113,7 @@ class RaftState:
     leader_id: str | None  # the leader that this node follows, its own id if it is the leader, or None if unknown
 
 
-class Seams(SyncObj, RaftState):  # type: ignore[misc]  # the library ships no type information
+class SyncObjAdapter(SyncObj, RaftState):  # type: ignore[misc]  # the library ships no type information
     """PySyncObj's `SyncObj` with readable names for its state.
 
     The clock, the randomness and the journal are injected, so that tests and the simulator control them.
@@ -245,4 +245,4 @@ STILL_USED = ("__setState", "__setCurrentTerm", "__getEntries", "__onNodeConnect
 # (H15), roll the state back (H20), count the votes of non-members (H4) or give wrong answers to callers (H11).
 for _name, _method in vars(SyncObj).items():
     if callable(_method) and _name.removeprefix("_SyncObj") not in IN_CONSTRUCTOR + STILL_USED:
-        setattr(Seams, _name, Seams._unreachable)
+        setattr(SyncObjAdapter, _name, SyncObjAdapter._unreachable)

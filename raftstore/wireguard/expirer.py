@@ -51,7 +51,7 @@ class Expirer:
             batch = next(batches(changes, self._store.greatest_table_change()), None)
             if batch is None:
                 return
-            await self._store.upkeep.change_table(table.version, batch.changes)
+            await self._store.priority_node.change_table(table.version, batch.changes)
 
     def has_expired(self, name: str) -> bool:
         """Return whether the client's date has passed by this machine's clock, even if it is not disabled yet."""

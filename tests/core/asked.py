@@ -15,7 +15,7 @@ class Asked:
 
     def __init__(self, requests: Requests) -> None:
         self.make = requests.make
-        self.for_upkeep = requests.for_upkeep
+        self.with_priority = requests.with_priority
 
     def __getattr__(self, name: str) -> Callable[..., Request]:
         op: ops.Operation = getattr(ops, name)

@@ -48,7 +48,7 @@ class Rig:
             observer=SimpleNamespace(fenced=lambda lost, reason: self.fenced.append((lost, reason))),
             superseded=self._superseded,
             config=SimpleNamespace(timing=TimingTable(loop_stall_max_ms=1_000, lease_ttl_ms=3_000)),
-            short_lease=SimpleNamespace(pulses=SimpleNamespace(until_ns=lambda: AFTER_ALL_NS)),
+            short_lease=SimpleNamespace(heartbeats=SimpleNamespace(until_ns=lambda: AFTER_ALL_NS)),
         )
         self.keeper = LeaseKeeper(core)
 

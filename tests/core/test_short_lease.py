@@ -202,7 +202,7 @@ def test_a_promise_counts_only_for_this_process_and_from_this_cluster(sender):
     """The timestamp in a foreign promise is from another clock. Here it is an hour ahead of the holder's."""
     holder, voters = one_and_others(settled_world(1), is_leader=False)
     core = holder.cor
-    before_ns = core.short_lease.pulses.until_ns()
+    before_ns = core.short_lease.heartbeats.until_ns()
     promise = {
         "type": "pulse_response",
         "incarnation": core.incarnation + (sender == "for another process"),
@@ -214,4 +214,4 @@ def test_a_promise_counts_only_for_this_process_and_from_this_cluster(sender):
         if sender == "of another cluster":
             core.raft.peers[voter.node_id].cluster_id = "another"
         core.short_lease.receive(voter.node_id, promise)
-    assert (core.short_lease.pulses.until_ns() > before_ns) == (sender == "own")
+    assert (core.short_lease.heartbeats.until_ns() > before_ns) == (sender == "own")

@@ -116,9 +116,9 @@ async def test_the_reserve_has_a_limit_too() -> None:
     async with local_cluster(1) as nodes:
         node = nodes["vpn-1"]
         await fill_queue(node)
-        node._runtime.core.proposals._pending_ops_max = -proposals.UPKEEP_OPS_MAX
+        node._runtime.core.proposals._pending_ops_max = -proposals.PRIORITY_OPS_MAX
         with pytest.raises(Unavailable, match="too many operations"):
-            await node._for_upkeep().create("alice")
+            await node._with_priority().create("alice")
 
 
 @pytest.mark.parametrize("count", [1, 100], ids=["few", "bulk"])

@@ -13,8 +13,8 @@ pytestmark = pytest.mark.real_clock
 def test_the_watchdog_reports_each_stall_once() -> None:
     """It reports a stall when it exceeds the bound, and then nothing until the next stall."""
     clock, stalls = FakeClock(), []
-    pulse_ns = clock.ns
-    watchdog = Watchdog(clock=clock, stall_max_ms=100, last_tick_ns=lambda: pulse_ns, on_stall=stalls.append)
+    tick_ns = clock.ns
+    watchdog = Watchdog(clock=clock, stall_max_ms=100, last_tick_ns=lambda: tick_ns, on_stall=stalls.append)
     clock.pass_ms(100)
     watchdog.check()
     assert stalls == []
@@ -23,7 +23,7 @@ def test_the_watchdog_reports_each_stall_once() -> None:
     clock.pass_ms(500)
     watchdog.check()
     assert stalls == [101]
-    pulse_ns = clock.ns
+    tick_ns = clock.ns
     watchdog.check()
     clock.ns += 101 * MS
     watchdog.check()
@@ -33,13 +33,13 @@ def test_the_watchdog_reports_each_stall_once() -> None:
 @pytest.mark.parametrize(("lease_left_ms", "reported_ms"), [(2_200, 2_201), (300, 1_001), (0, 3_001)])
 def test_a_stall_is_reported_as_soon_as_it_has_cost_the_lease(lease_left_ms: int, reported_ms: int) -> None:
     clock, stalls = FakeClock(), []
-    pulse_ns = clock.ns
+    tick_ns = clock.ns
     watchdog = Watchdog(
         clock=clock,
         stall_max_ms=3_000,
-        last_tick_ns=lambda: pulse_ns,
+        last_tick_ns=lambda: tick_ns,
         on_stall=stalls.append,
-        lease_until_ns=lambda: pulse_ns + lease_left_ms * MS,
+        lease_until_ns=lambda: tick_ns + lease_left_ms * MS,
     )
     while not stalls:
         clock.ns += watchdog._until_next_check_ns()

@@ -216,7 +216,7 @@ HOST_MUTANTS: dict[str, Defect] = {
     "late-take-up-abandoned": Defect(
         "A node handles the late commit of its own adoption like that of a login, and detaches the session.",
         "arrivals",
-        edit(HandleRegistry.note_binding, "if not request.is_upkeep:", "if True:"),
+        edit(HandleRegistry.note_binding, "if not request.has_priority:", "if True:"),
     ),
     "release-repeated-steadily": Defect(
         "A node repeats a failed `on_release` every five seconds, without backing off.",

@@ -12,8 +12,8 @@ from raftstore.members import ClusterMap, LeaderView, MapEntry
 from raftstore.node import cluster_changes
 from raftstore.ownership.machine import StateMachine
 from raftstore.raft import election, reads
-from raftstore.raft import pysyncobj_adapter as seams
 from raftstore.raft.journal import NEW_MAP
+from raftstore.raft.pysyncobj_adapter import SyncObjAdapter
 
 
 def _all_seats(original: Any) -> Any:
@@ -177,8 +177,8 @@ MEMBER_MUTANTS: dict[str, Defect] = {
         "A member's vote counts regardless of its data directory.",
         "leaders",
         several(
-            attribute(seams.Seams, "_is_seated", _any_directory),
-            attribute(seams.Seams, "has_seat", lambda _: property(lambda self: self.self_id in self.seats)),
+            attribute(SyncObjAdapter, "_is_seated", _any_directory),
+            attribute(SyncObjAdapter, "has_seat", lambda _: property(lambda self: self.self_id in self.seats)),
         ),
     ),
 }

@@ -101,7 +101,7 @@ SERVICE_MUTANTS: dict[str, Defect] = {
         "A gateway that is low on disk space counts as healthy, but refuses its own renewals and moves.",
         "needless_end or unserved",
         several(
-            attribute(GatewayApi, "upkeep", lambda _: property(lambda self: self.node)),
+            attribute(GatewayApi, "priority_node", lambda _: property(lambda self: self.node)),
             attribute(GatewayApi, "disk_problem", lambda _: lambda self: None),
         ),
     ),

@@ -7,7 +7,7 @@ from typing import Any
 from jepsen_like.sim.patching import Defect, attribute, replaced
 from raftstore.core import short_lease
 from raftstore.core.replica import Replica
-from raftstore.core.short_lease import EarlyEnds, Pulses, Voter
+from raftstore.core.short_lease import EarlyEnds, LeaseHeartbeats, Voter
 from raftstore.ownership import machine, nodes
 from raftstore.protocol import ops
 
@@ -43,9 +43,9 @@ def _whoever_speaks(_original: Any) -> Any:
 
 
 def _promises_again(original: Any) -> Any:
-    def answer(self: Any, leaseholder: str, pulse: Any) -> None:
+    def answer(self: Any, leaseholder: str, heartbeat: Any) -> None:
         self._withdrawn.pop(leaseholder, None)
-        original(self, leaseholder, pulse)
+        original(self, leaseholder, heartbeat)
 
     return answer
 
@@ -90,10 +90,10 @@ def _forgets_early_end(original: Any) -> Any:
 
 
 def _waits_for_the_disk(original: Any) -> Any:
-    def answer(self: Any, leaseholder: str, pulse: Any) -> None:
+    def answer(self: Any, leaseholder: str, heartbeat: Any) -> None:
         journal = self._core.journal
         if journal.durable_index == journal.last_index:
-            original(self, leaseholder, pulse)
+            original(self, leaseholder, heartbeat)
 
     return answer
 
@@ -102,12 +102,12 @@ SHORT_LEASE_MUTANTS: dict[str, Defect] = {
     "own-promise-is-enough": Defect(
         "A leaseholder needs no majority for its short lease.",
         "dual_owner",
-        attribute(Pulses, "until_ns", _by_own_promise),
+        attribute(LeaseHeartbeats, "until_ns", _by_own_promise),
     ),
     "short-lease-from-the-answer": Defect(
         "The short lease is measured from the arrival of the promise.",
         "dual_owner",
-        attribute(Pulses, "take_answer", _from_the_answer),
+        attribute(LeaseHeartbeats, "take_answer", _from_the_answer),
     ),
     "short-lease-not-shortened": Defect(
         "The leaseholder does not subtract the clock drift from its short lease.",

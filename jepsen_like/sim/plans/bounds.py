@@ -80,7 +80,7 @@ HOST_BOUNDS: dict[str, tuple[int, ...]] = {  # more of all kinds, which only see
     "raftstore.core.membership.REQUESTS_MAX": (1,),
     "raftstore.core.peer_exchange.HAND_OVERS_MAX": (1, 2),
     "raftstore.core.proposals.UNKNOWN_OPS_MAX": (2, 8),
-    "raftstore.core.proposals.UPKEEP_OPS_MAX": (2, 8),
+    "raftstore.core.proposals.PRIORITY_OPS_MAX": (2, 8),
     "raftstore.ownership.sessions.PAGE_IDS_MAX": (2, 4),
     "raftstore.ownership.sessions.CHANGED_MAX": (1, 4),
     "raftstore.ownership.snapshot.SLICE_RECORDS": (1, 5),

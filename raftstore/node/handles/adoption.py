@@ -53,7 +53,7 @@ class Adoption(Binder):
         op = ops.resume if record.state == FROZEN else ops.reattach
         request = self._request(op, record.state_version, to_binding(record.binding))
         request.additions = op.adding(ops.NEW_EPOCH) if needs_epoch else ()
-        request.is_upkeep = True
+        request.has_priority = True
         request.is_own_version = True
         return await self._commit(request)
 

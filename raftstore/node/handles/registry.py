@@ -114,13 +114,13 @@ class HandleRegistry:
             self._fence_caller(record)
         is_callers = request.is_callers or self._is_claimed(request, is_awaited)
         self.origins.note(session_id, is_callers=is_callers)
-        if not is_callers and request.is_upkeep and request.op in (ops.failover, ops.failover_in_bulk):
+        if not is_callers and request.has_priority and request.op in (ops.failover, ops.failover_in_bulk):
             self.origins.note_takeover(session_id)
         if not self.is_used:
             return
         self.index.closed.remove(session_id)
         if not is_awaited and not is_callers:
-            if not request.is_upkeep:  # A login's client was told to retry. Nobody retries the node's own work.
+            if not request.has_priority:  # A login's client was told to retry. Nobody retries the node's own work.
                 self.index.close(record, LATE_COMMIT)
             self.reconciler.look(session_id)
 
@@ -134,7 +134,7 @@ class HandleRegistry:
     def _is_claimed(self, request: Request, is_awaited: bool) -> bool:
         """Return whether a low-level callback gets this binding, although the node or the host has made it."""
         runtime = self.runtime
-        if not request.is_upkeep:
+        if not request.has_priority:
             return not is_awaited and runtime.dispatcher.on_late_commit is not None
         has_callback = runtime.application.follows_gaps() or runtime.application.kind == "gateway"
         return has_callback and not self.arrivals.has_takers

@@ -304,7 +304,7 @@ class HandleWrites:
     def _own_request(self, op: ops.Operation, record: SessionRecord, *fields: Any) -> Request:
         request = self._runtime.requests.make(op, (record.session_id, record.state_version, *fields))
         request.additions = ()  # The node's own renewal sets no deadline.
-        request.is_upkeep = request.is_own_version = True
+        request.has_priority = request.is_own_version = True
         return request
 
     def drop(self, entry: HandleEntry) -> None:
@@ -428,7 +428,7 @@ class HandleWrites:
             queue.values.add(fields[0])
         request = entry.holder.requests.make(op, (record.session_id, record.state_version, *fields), time.left_ms)
         request.additions = ()  # A handle's renewal sets no deadline.
-        request.is_upkeep = op is ops.renew or (op is ops.set_value and entry.state is State.UNSAVED)
+        request.has_priority = op is ops.renew or (op is ops.set_value and entry.state is State.UNSAVED)
         request.is_in_release = entry.handle.reason is not None and not op.gives_up
         request.is_own_version = request.passes_stop = True
         return request

@@ -101,7 +101,7 @@ class DrainBase(ABC):
             raise Unavailable(
                 Reason.NODE_STOPPING, f"{self._runtime.node_id} is stopping, so its drain cannot be undone"
             )
-        await self._runtime.execute(requests.for_upkeep().make(ops.undrain))
+        await self._runtime.execute(requests.with_priority().make(ops.undrain))
 
 
 class Drain(DrainBase):
@@ -145,7 +145,7 @@ class Drain(DrainBase):
         self._lacks_successor = None
         if why := self._why_no_fit_successor():
             raise _refusal(why)
-        self._requests = requests.for_upkeep()
+        self._requests = requests.with_priority()
         self._bulk = BulkMoves(runtime, self._requests)
         progress: DrainProgress = {"running": True, "moved": 0, "failed": 0, "remaining": 0, "last_problem": None}
         self._progress = progress

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from raftstore.config import ClusterConfig
 from raftstore.config.tables import TimingTable
-from raftstore.core.renewals import pulse_interval_ms, renewal_interval_ms
+from raftstore.core.renewals import lease_heartbeat_interval_ms, renewal_interval_ms
 
 # The longest that a node waits after an outage for others to renew their leases before it takes over. By then, a
 # connection attempt that started during the outage has ended, and the next one has started.
@@ -61,5 +61,5 @@ class Outages:
 def _reserve_ms(timing: TimingTable) -> int:
     """Return how much of a lease is left when it is time to extend it."""
     if timing.short_lease_ms:
-        return timing.short_lease_ms - pulse_interval_ms(timing.short_lease_ms)
+        return timing.short_lease_ms - lease_heartbeat_interval_ms(timing.short_lease_ms)
     return timing.lease_ttl_ms - renewal_interval_ms(timing.lease_ttl_ms)

@@ -127,7 +127,7 @@ class Takeovers:
             # The operator vouches that there is no need to wait.
             fields = self._runtime.machine.table.version, [(GATEWAYS + gone, None)]
             try:
-                await self._runtime.execute(self._runtime.requests.for_upkeep().make(ops.change_table, fields))
+                await self._runtime.execute(self._runtime.requests.with_priority().make(ops.change_table, fields))
             except Rejected as problem:
                 if problem.reason is not Reason.VERSION_MISMATCH or not left:
                     raise  # Otherwise the table was changed concurrently, so retry.
@@ -249,7 +249,7 @@ class Takeovers:
 
     def _request(self, gone: str, op: ops.Operation, fields: tuple[Any, ...]) -> Request:
         # Use the maximum timeout. If the leader is lost, the next one gets the same operation.
-        request = self._runtime.requests.for_upkeep().make(op, fields, self._runtime.config.timing.op_timeout_max_ms)
+        request = self._runtime.requests.with_priority().make(op, fields, self._runtime.config.timing.op_timeout_max_ms)
         request.asked_by = self._asked_by.get(gone)
         return request
 

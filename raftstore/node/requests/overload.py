@@ -7,10 +7,10 @@ expire there even though healthy nodes are available. An overloaded node therefo
   These need little space, and the node stores all other nodes' entries anyway. It accepts no new sessions from callers.
   It accepts a change to the shared table that adds no entry, so that a client can still be disabled or removed.
 - **Callers have filled its queue.** Requests from a gateway, a drain or a takeover, and a host's renewals and last
-  values (`Request.is_upkeep`), have a reserve beyond `limits.pending_ops_max`, which callers cannot use. Such requests
-  are also accepted when disk space is low. A gateway that is low on disk space reports itself as unhealthy, so it is
-  given clients only if no other gateway is healthier. An operation that takes a released session uses the reserve too,
-  because its client has already been disconnected.
+  values (`Request.has_priority`), have a reserve beyond `limits.pending_ops_max`, which callers cannot use. Such
+  requests are also accepted when disk space is low. A gateway that is low on disk space reports itself as unhealthy, so
+  it is given clients only if no other gateway is healthier. An operation that takes a released session uses the reserve
+  too, because its client has already been disconnected.
 
 A stopping node holds its lease until its application has released all sessions, which can take a while. Until then it
 accepts renewals, hand-overs and the writes of handles (`Request.passes_stop`).
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 
 def why_not_taken(core: Core, request: Request | None = None) -> Unavailable | None:
-    """Return why the node refuses this request now, or None if it accepts it. No request means any upkeep."""
+    """Return why the node refuses this request now, or None if it accepts it. No request means any with priority."""
     refusal = core.why_not_taken()
     if refusal is not None and refusal.reason is Reason.OVERLOADED and passes_overload(core, request):
         return None
@@ -49,7 +49,7 @@ def _passes_stop(core: Core, request: Request | None) -> bool:
 
 def passes_overload(core: Core, request: Request | None) -> bool:
     """Return whether a node that holds its lease accepts this request even though it is overloaded."""
-    if request is None or request.is_upkeep or request.is_released:
+    if request is None or request.has_priority or request.is_released:
         return core.proposals.has_reserve
     return not core.proposals.is_full and (request.op.despite_the_disk or _adds_no_entry(core, request))
 

@@ -152,7 +152,7 @@ class KeptValues:
         if is_too_early or standing(machine, record, now_ms):  # A refusal would only clutter the audit trail.
             return None
         request = runtime.requests.make(ops.set_value, (kept.session_id, record.state_version, kept.value))
-        request.is_upkeep = request.is_own_version = True
+        request.has_priority = request.is_own_version = True
         try:
             await runtime.execute(request)
         except Rejected, Unavailable, OutcomeUnknown:  # The next attempt finds the cause in the record or the node.

@@ -237,7 +237,7 @@ class OpenReleases:
         while runtime.core.stopped is None and not self._look(release):
             if self._can_keep(release.session_id):
                 request = Request(ops.keep, fields, asked_by=on_behalf_of(release.requester))
-                request.is_upkeep = True
+                request.has_priority = True
                 with suppress(RaftstoreError):  # The next look shows whether it is still needed.
                     await runtime.execute(request)
                     continue

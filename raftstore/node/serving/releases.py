@@ -112,12 +112,12 @@ class Releases:
         self._running: dict[str, Release] = {}
         self._released_for_good: set[str] = set()  # by the stop
         self._turns: asyncio.Semaphore | None = None
-        self._upkeep_turns: asyncio.Semaphore | None = None
+        self._priority_turns: asyncio.Semaphore | None = None
 
     def limit(self, at_once: int) -> None:
         """Limit concurrent releases to what the application can handle. Call this before use."""
         self._turns = asyncio.Semaphore(at_once)
-        self._upkeep_turns = asyncio.Semaphore(at_once)
+        self._priority_turns = asyncio.Semaphore(at_once)
 
     @asynccontextmanager
     async def _turn(self, request: Request) -> AsyncIterator[None]:
@@ -126,7 +126,7 @@ class Releases:
         A drain requests many releases at once. They use a separate queue, so that a caller does not wait behind all of
         them.
         """
-        queue = self._upkeep_turns if request.is_upkeep else None
+        queue = self._priority_turns if request.has_priority else None
         async with queue or nullcontext(), self._turns or nullcontext():
             yield
 
@@ -155,7 +155,7 @@ class Releases:
             # For a caller, waiting for earlier releases counts toward its own timeout. Otherwise the waits would add
             # up.
             is_busy = lock.locked() or self._open_releases.is_offered(session_id)
-            timeout = asyncio.timeout(dispatch.RELEASE_MAX_S if is_busy and not request.is_upkeep else None)
+            timeout = asyncio.timeout(dispatch.RELEASE_MAX_S if is_busy and not request.has_priority else None)
             try:
                 async with timeout, lock:
                     if not await self._open_releases.wait_until_decided(session_id):

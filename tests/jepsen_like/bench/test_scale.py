@@ -108,40 +108,40 @@ def test_the_worst_stall_of_all_nodes_counts_with_and_without_snapshots() -> Non
 
 async def test_a_pause_counts_for_the_snapshot_that_it_overlaps() -> None:
     """A pause counts if it began before, during or at the end of the snapshot, but not if it began afterwards."""
-    pulse = LoopMonitor()
-    pulse.begin()
-    pulse._due_ns -= 9 * MS
-    pulse._turned()
-    assert pulse.worst_ns["snapshot"] == 0 and pulse.worst_ns["quiet"] >= 7 * MS
-    pulse.begun, pulse.is_writing = 1, True  # freezing the state is part of the pause that ends now
-    pulse._due_ns -= 9 * MS
-    pulse._turned()
-    pulse.is_writing = False
-    assert pulse.take()["worst_ms"]["snapshot"] >= 7
-    pulse._due_ns -= 9 * MS
-    pulse._turned()
-    assert pulse.take()["worst_ms"]["snapshot"] >= 7  # it ended since the last iteration
-    pulse._due_ns -= 9 * MS
-    pulse._turned()
-    assert pulse.take()["worst_ms"]["snapshot"] == 0
+    monitor = LoopMonitor()
+    monitor.begin()
+    monitor._due_ns -= 9 * MS
+    monitor._turned()
+    assert monitor.worst_ns["snapshot"] == 0 and monitor.worst_ns["quiet"] >= 7 * MS
+    monitor.begun, monitor.is_writing = 1, True  # freezing the state is part of the pause that ends now
+    monitor._due_ns -= 9 * MS
+    monitor._turned()
+    monitor.is_writing = False
+    assert monitor.take()["worst_ms"]["snapshot"] >= 7
+    monitor._due_ns -= 9 * MS
+    monitor._turned()
+    assert monitor.take()["worst_ms"]["snapshot"] >= 7  # it ended since the last iteration
+    monitor._due_ns -= 9 * MS
+    monitor._turned()
+    assert monitor.take()["worst_ms"]["snapshot"] == 0
 
 
 async def test_a_snapshot_counts_only_under_the_watch_that_saw_all_of_it() -> None:
     """If a snapshot began or ended before the watch, the watch may have missed its stalls."""
-    pulse = LoopMonitor()
-    pulse.snapshot_begins()(True)  # before any watch
-    early = pulse.snapshot_begins()
-    pulse.begin()
+    monitor = LoopMonitor()
+    monitor.snapshot_begins()(True)  # before any watch
+    early = monitor.snapshot_begins()
+    monitor.begin()
     early(True)
-    assert pulse.take()["snapshot_ms"] == []
-    pulse.begin()
-    late = pulse.snapshot_begins()
-    assert pulse.take()["snapshot_ms"] == []
+    assert monitor.take()["snapshot_ms"] == []
+    monitor.begin()
+    late = monitor.snapshot_begins()
+    assert monitor.take()["snapshot_ms"] == []
     late(True)
-    pulse.begin()
-    pulse.snapshot_begins()(True)
-    pulse.snapshot_begins()(False)  # it failed
-    assert len(pulse.take()["snapshot_ms"]) == 1
+    monitor.begin()
+    monitor.snapshot_begins()(True)
+    monitor.snapshot_begins()(False)  # it failed
+    assert len(monitor.take()["snapshot_ms"]) == 1
 
 
 def test_its_size_is_chosen_by_the_number_of_sessions() -> None:

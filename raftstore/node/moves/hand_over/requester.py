@@ -14,7 +14,7 @@ from functools import partial
 
 from raftstore.core.hand_over_messages import Declined, HandOverRequest, HandOverResponse, Migrated, Released
 from raftstore.core.proposals import BEFORE_PROPOSAL
-from raftstore.core.renewals import pulse_interval_ms
+from raftstore.core.renewals import lease_heartbeat_interval_ms
 from raftstore.errors import Rejected, Unavailable
 from raftstore.members import LEVEL_SERVED
 from raftstore.node.moves.node_api import NodeApi
@@ -53,7 +53,7 @@ def lease_recheck_ms(runtime: Admission, owner: str) -> int:
     """
     left_ms = lease_left_ms(runtime, owner)
     short_lease_ms = runtime.core.config.timing.short_lease_ms
-    return min(left_ms, pulse_interval_ms(short_lease_ms)) if short_lease_ms else left_ms
+    return min(left_ms, lease_heartbeat_interval_ms(short_lease_ms)) if short_lease_ms else left_ms
 
 
 class Fetch:

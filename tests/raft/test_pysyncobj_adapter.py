@@ -1,4 +1,4 @@
-"""Our names for the private state of the stock library (seams.py)."""
+"""Our names for the private state of the stock library (pysyncobj_adapter.py)."""
 
 import socket
 
