@@ -45,7 +45,7 @@ def test_a_module_has_exactly_its_public_names(path):
 def test_a_gateway_has_exactly_its_public_members():
     """A new member could collide with a name in a user's subclass. Instance attributes count too."""
     subclass = type("Subclass", (Gateway,), dict.fromkeys(GATEWAY_MUST_FILL_IN))
-    gateway = subclass(MagicMock(**{"_runtime.bindings.is_used": False}))
+    gateway = subclass(MagicMock(**{"_runtime.registry.is_used": False}))
     assert {name for name in dir(gateway) if not name.startswith("_")} == GATEWAY_MEMBERS
 
 

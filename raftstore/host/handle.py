@@ -1,7 +1,7 @@
 """The handle for one binding of a session, which a program checks before each packet.
 
 **Why no two handles of a session are live at once.** A handle is live only while `Owned.owns` is true, so handles on
-different nodes exclude each other (raftstore/core/lease.py). Within a node, `Bindings` keeps one handle per
+different nodes exclude each other (raftstore/core/lease.py). Within a node, `HandleRegistry` keeps one handle per
 session, and ends it before the session is put on the list again, regardless of who binds it. A reader checks the list
 first and the handle second, so if it finds the next binding on the list, it also finds that the handle has ended.
 

@@ -40,7 +40,7 @@ class Crowded(UserGateway):
 
 def test_a_gateway_has_one_private_name():
     """`test_public_names.py` pins the others."""
-    node = MagicMock(**{"_runtime.bindings.is_used": False})
+    node = MagicMock(**{"_runtime.registry.is_used": False})
     names = {name for name in dir(Bare(node)) if name.startswith("_") and not name.startswith(("__", "_abc_"))}
     assert names == {"_Gateway__engine"}
 

@@ -155,7 +155,7 @@ async def test_without_a_listening_program_the_operator_is_warned():
 
 
 def runtime_with_a_session(incarnation=INCARNATION):
-    """Return a stand-in for a runtime, its `LeaseRegained`, and the list of the sessions that are reported to its program."""
+    """Return a stand-in for a runtime, its `LeaseRegained`, and the sessions that are reported to its program."""
     rig = ReplicaRig()
     rig.do(REQUESTS.create("s", HOME, None, None, None))
     named = []

@@ -46,7 +46,7 @@ def ask_for_promise(world: World, process: Process, session_id: str, for_ms: int
         if answer["epoch"] is not None and end > now:
             world.reached["promise"] += 1
             world.promise.vouch(process.name, session_id, Interval(process.node_id, answer["epoch"], now, end))
-            if process.node._runtime.bindings.index.live.get(session_id):
+            if process.node._runtime.registry.index.live.get(session_id):
                 world.violation("promise", f"{process.name} has promised {session_id}, which has a handle")
 
     process.loop.run(process.loop.create_task, ask())

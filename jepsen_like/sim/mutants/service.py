@@ -157,7 +157,9 @@ SERVICE_MUTANTS: dict[str, Defect] = {
         several(
             edit(Drain._move_all, "not runtime.application.needs_release()", "True"),
             edit(
-                unwrap(Releases.give_up_at_once), "() if self._server.needs_release() else session_ids", "session_ids"
+                unwrap(Releases.give_up_at_once),
+                "() if self._application.needs_release() else session_ids",
+                "session_ids",
             ),
         ),
     ),

@@ -73,8 +73,8 @@ STOP_MUTANTS: dict[str, Defect] = {
         "A node hands a session over before it has saved the last value from its previous stop.",
         "stops",
         several(
-            edit(KeptValues.begin, " if self._turns.take_if_free(one.session_id)", ""),
-            edit(KeptValues._settle, "self._turns.give_back(kept.session_id)", "pass"),
+            edit(KeptValues.begin, " if self._session_locks.take_if_free(one.session_id)", ""),
+            edit(KeptValues._settle, "self._session_locks.give_back(kept.session_id)", "pass"),
             attribute(KeptValues, "why_refused", lambda _: lambda self, request: None),
         ),
     ),

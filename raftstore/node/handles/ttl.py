@@ -17,9 +17,9 @@ a little longer. No other handle can be live meanwhile, because nothing else wai
 
 - Another node can serve the id only after the cluster has ended or moved the session, and after the lease that this
   node had by then has expired. This node gets a later lease only by applying that loss, which ends the handle
-  (`Bindings._removed`). That is rule 2 of `../workers/deadline.py`, and it holds even if no timer fires.
+  (`HandleRegistry._removed`). That is rule 2 of `../workers/deadline.py`, and it holds even if no timer fires.
 - This node ends the previous handle, and waits for its release, before it opens another one or gives the session up.
-  The reason is still TTL_EXPIRED (`Bindings.why_lapsed`).
+  The reason is still TTL_EXPIRED (`HandleRegistry.why_lapsed`).
 """
 
 from __future__ import annotations

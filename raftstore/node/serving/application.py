@@ -132,7 +132,7 @@ class Application:
         return False
 
     def is_hosts(self, session_id: str) -> bool:
-        """Return whether the host's reconciler decides about the session's binding, instead of the low-level callbacks."""
+        """Return whether the reconciler decides about the session's binding, and not the low-level callbacks."""
         return False
 
     def look_at_all(self) -> None:

@@ -138,7 +138,7 @@ class ServingNode(Admission):
             self.application.assigned(to_session(record))
 
     def assign_after_unlock(self, session_id: str, epoch: int) -> bool:
-        """Report an arrival once the session's lock is free. Returns False if it already is. Any thread may call this."""
+        """Report an arrival once the session's lock is free, or return False if it is now. Any thread may call this."""
         return self.session_locks.defer(session_id, partial(self.post, partial(self._arrived, session_id, epoch)))
 
     def _arrived(self, session_id: str, epoch: int) -> None:
