@@ -24,7 +24,7 @@ from raftstore.node.handles.origins import Origins
 from raftstore.node.handles.reconnect import Reconnect
 from raftstore.node.handles.release import HandleReleases
 from raftstore.node.handles.ttl import KeepAlive
-from raftstore.node.moves.hand_over import requester as fetch
+from raftstore.node.moves.hand_over import requester
 from raftstore.node.moves.hand_over.owner import HandOvers
 from raftstore.node.serving.kept_values import KeptValues
 from raftstore.node.serving.open_releases import OpenReleases
@@ -196,7 +196,7 @@ _DEFECTS = [
         "A reconnect fails because of a last value, which its owner saves only when the release has timed out.",
         several(
             attribute(OpenReleases, "_respond", _declines_at_once),
-            attribute(fetch, "_refusal_for", _gives_up_at_a_mismatch),
+            attribute(requester, "_refusal_for", _gives_up_at_a_mismatch),
         ),
     ),
     Defect(

@@ -22,8 +22,7 @@ from raftstore.config import ClusterConfig
 from raftstore.config.timings import BUSY
 from raftstore.errors import Rejected
 from raftstore.manage.wireguard import clients as wireguard
-from raftstore.manage.wireguard import listing as wireguard_list
-from raftstore.manage.wireguard import moves as wireguard_move
+from raftstore.manage.wireguard import listing, moves
 from raftstore.protocol.gateway_names import ADDRESS, NOWHERE
 from raftstore.types import Binding, Reason, Session, SessionState
 from raftstore.wireguard.clients import keys
@@ -174,7 +173,7 @@ def test_the_list_combines_cluster_and_gateway_data(gateways: FakeCluster, monke
     seen |= {"received_bytes": 1536, "sent_bytes": 300 << 20}
     gateways.nodes["vpn-2"].extra_status = {"clients": {"alice": seen}}
     gateways.stop("vpn-3")
-    monkeypatch.setattr(wireguard_list, "PAGE", 1)
+    monkeypatch.setattr(listing, "PAGE", 1)
     lines = gateways.run("wireguard", "list").stdout.splitlines()
     rows = [re.split("  +", line.strip()) for line in lines]
     assert [row[7:] for row in rows] == [
@@ -578,7 +577,7 @@ def move_address(gateways, monkeypatch, reports):
     holder = gateways.nodes["vpn-2"]
     status, reports = holder.status, iter(reports)
     monkeypatch.setattr(holder, "status", lambda: status() | {"address": next(reports)})
-    monkeypatch.setattr(wireguard_move, "POLL_S", 0.001)
+    monkeypatch.setattr(moves, "POLL_S", 0.001)
     return gateways.run("wireguard", "move", "--address", "--to", "vpn-2")
 
 
@@ -593,7 +592,7 @@ def test_the_address_has_moved_when_it_is_announced_under_its_new_epoch(gateways
 
 
 def test_an_address_that_is_not_announced_in_time_is_a_failure(gateways, monkeypatch):
-    monkeypatch.setattr(wireguard_move, "ADDRESS_GRACE_S", 0.05)
+    monkeypatch.setattr(moves, "ADDRESS_GRACE_S", 0.05)
     edit_table(gateways, "announce_timeout_ms = 1000")
     result = move_address(gateways, monkeypatch, repeat(FAILED))
     assert (result.exit_code, "within 1.05 s: the cloud says no" in result.stderr) == (1, True)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftstore.core import peer_exchange as node_messages
+from raftstore.core import peer_exchange
 from raftstore.core.core import Core
 from raftstore.core.peer_exchange import is_node_message
 from raftstore.core.timers import StepTimer
@@ -367,7 +367,7 @@ def test_a_message_that_breaks_an_invariant_stops_the_node() -> None:
     _, (node, other) = leader_and_others(world)
     node.cor.leader.accept_forwarded = lambda *_: 1 // 0  # type: ignore[method-assign, assignment, return-value]
     with pytest.raises(ZeroDivisionError):
-        node.cor.receive(other.node_id, node_messages.PROTOCOL.encode({"type": "forward", "group": b"\x90"}, 1))
+        node.cor.receive(other.node_id, peer_exchange.PROTOCOL.encode({"type": "forward", "group": b"\x90"}, 1))
     assert node.failed is not None and node.failed.startswith("INTERNAL_ERROR")
 
 

@@ -9,8 +9,7 @@ import pytest
 import uvloop
 
 from raftstore import RaftstoreError, Reason, Rejected, SessionState, Unavailable, local_cluster
-from raftstore.hook import gateway as hook
-from raftstore.hook import watch as hook_watch
+from raftstore.hook import gateway, watch
 from raftstore.hook.gateway import Hook
 from raftstore.hook.program import HookError
 from raftstore.host import dispatch
@@ -39,7 +38,7 @@ async def test_a_session_moves_only_after_its_release(tmp_path: Path) -> None:
 
 async def test_the_gate_follows_each_renewal_without_waiting_for_a_poll(tmp_path, monkeypatch):
     """A promise that arrives late may expire before the next poll."""
-    monkeypatch.setattr(hook, "GUARD_S", 600)
+    monkeypatch.setattr(gateway, "GUARD_S", 600)
     async with gateways(tmp_path, 1) as (vpn,):
         opened = vpn.wall.opened
         await until(lambda: vpn.wall.opened >= opened + 3)
@@ -63,7 +62,7 @@ async def test_a_program_that_always_fails_is_not_called_in_a_tight_loop(
     monkeypatch.setattr(dispatch, "RELEASE_MAX_S", 1.0)
     async with gateways(tmp_path) as (first, _, _):
         await first.node.create("alice", binding=PHONE)
-        monkeypatch.setattr(hook, "COMPARE_S", 3_600)
+        monkeypatch.setattr(gateway, "COMPARE_S", 3_600)
         with first.when("release-fails"), pytest.raises(Unavailable, match=r"did not (end|finish) within"):
             await first.node.migrate("alice", expected_version=1, to="vpn-2")
 
@@ -73,7 +72,7 @@ async def test_a_session_that_cannot_be_served_goes_to_each_other_gateway_once(
 ) -> None:
     """If no gateway can serve it, it waits for its client."""
     monkeypatch.setattr(gateway_api, "HEALTHY_FOR_MS", 0)
-    monkeypatch.setattr(hook, "COMPARE_S", 0.1)
+    monkeypatch.setattr(gateway, "COMPARE_S", 0.1)
     async with gateways(tmp_path) as vpns:
         first, second, third = vpns
         await until(lambda: all(len(vpn.node.successors(well_for_ms=0).weights) == 2 for vpn in vpns))
@@ -182,14 +181,14 @@ async def test_a_node_gives_up_if_a_lost_session_stays_in_the_vpn(tmp_path: Path
             opened = first.wall.opened
             assert "session alice cannot be released" in await first.hook.wait_failed()
             assert first.wall.opened == opened
-        assert first.calls("begin").count("release alice") >= hook.RELEASE_TRIES
+        assert first.calls("begin").count("release alice") >= gateway.RELEASE_TRIES
 
 
 async def test_a_failing_check_costs_no_client_beside_a_hook_without_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A program that does not declare the action is never called with it, and so may have the same fault."""
-    monkeypatch.setattr(hook_watch, "CHECK_INTERVAL_S", 0.05)
+    monkeypatch.setattr(watch, "CHECK_INTERVAL_S", 0.05)
     async with local_cluster(3, timing=TIMING) as nodes:
         new = Vpn(nodes["vpn-1"], tmp_path, script=f"{SCRIPT}# raftstore-hook-words: check\n")
         released = Vpn(nodes["vpn-2"], tmp_path)
@@ -231,7 +230,7 @@ async def test_a_node_that_cannot_release_a_lost_session_votes_until_it_can(tmp_
         with first.when("release-fails"):
             await second.node.terminate("alice", expected_version=1, operator=True)
             await until(lambda: "keeps voting" in (first.hook.why_not_serving() or ""))
-            await until(lambda: first.calls("begin").count("release alice") > hook.RELEASE_TRIES)
+            await until(lambda: first.calls("begin").count("release alice") > gateway.RELEASE_TRIES)
             assert first.wall.deadline_ns == 0 and not first.hook.has_given_up
         await until(lambda: now() < first.wall.deadline_ns and first.node.status()["ready"])
         assert "release alice" in first.calls()

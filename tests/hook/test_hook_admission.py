@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from raftstore import Reason, Rejected
-from raftstore.hook import admission as hook_admission
+from raftstore.hook import admission
 from raftstore.testing.waiting import until
 from tests.hook.rig import PHONE, SCRIPT, gateways
 
@@ -51,13 +51,13 @@ async def test_a_connect_script_alone_gates_nothing(tmp_path, script):
 
 
 async def test_one_answer_without_a_denial_lifts_nothing(tmp_path, monkeypatch):
-    monkeypatch.setattr(hook_admission, "INSTANCES_INTERVAL_S", 3_600)
+    monkeypatch.setattr(admission, "INSTANCES_INTERVAL_S", 3_600)
     async with gateways(tmp_path, 1, script=DESCRIBING) as [vpn]:
         await until(lambda: vpn.hook.why_not_serving() is None)
 
         async def answer(*lines):
             describe(vpn, *lines)
-            for name in (hook_admission.INSTANCES, hook_admission.SHARING):
+            for name in (admission.INSTANCES, admission.SHARING):
                 await vpn.hook._loops.once_more(name)
             return await refusal_of(vpn, "")
 

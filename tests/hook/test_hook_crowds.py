@@ -12,8 +12,7 @@ from typing import IO, Any
 import pytest
 
 from raftstore import Node, SessionState, local_cluster
-from raftstore.hook import gateway as hook
-from raftstore.hook import program as hook_program
+from raftstore.hook import gateway, program
 from raftstore.hook.gateway import PROGRAMS_AT_ONCE, Hook
 from raftstore.hook.places import GatedPlace
 from raftstore.host import dispatch
@@ -78,7 +77,7 @@ def programs(monkeypatch: pytest.MonkeyPatch) -> None:
         return Process(VPNS[node_id], what, json.loads(stdin.read() or "{}").get("session_id", ""))
 
     monkeypatch.setattr(asyncio, "create_subprocess_exec", start)
-    for module in (dispatch, hook_program):
+    for module in (dispatch, program):
         monkeypatch.setattr(module, "RELEASE_MAX_S", 60.0)
 
 
@@ -125,7 +124,7 @@ async def test_a_short_outage_disconnects_only_the_clients_that_others_have_take
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The gate stays closed, and the node is not ready, until those clients are released."""
-    monkeypatch.setattr(hook, "KEEP_S", 3_600)
+    monkeypatch.setattr(gateway, "KEEP_S", 3_600)
     async with gateways() as vpns:
         first, second, _ = vpns
         taken, ended, *names = await first.connect(50)
@@ -145,7 +144,7 @@ async def test_a_short_outage_disconnects_only_the_clients_that_others_have_take
 
 @pytest.mark.parametrize("why", ["all are taken over", "the outage lasts", "there is no gate"])
 async def test_one_reset_releases_all_clients_if_all_are_lost(why: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(hook, "KEEP_S", 0.5 if why == "the outage lasts" else 3_600)
+    monkeypatch.setattr(gateway, "KEEP_S", 0.5 if why == "the outage lasts" else 3_600)
     async with gateways(has_gate=why != "there is no gate") as vpns:
         first, second, _ = vpns
         await first.connect(2 * PROGRAMS_AT_ONCE)
@@ -164,9 +163,9 @@ async def test_a_drain_serves_each_client_until_its_release_has_its_turn() -> No
         names = await first.connect(1_000)
         first.holds_releases = True
         drain = asyncio.create_task(first.node.drain())
-        await until(lambda: len(first.may_end) == hook.MOVES_AT_ONCE)
+        await until(lambda: len(first.may_end) == gateway.MOVES_AT_ONCE)
         served = [name for name in names if first.node.owns(name)]
-        assert len(served) == len(names) - hook.MOVES_AT_ONCE
+        assert len(served) == len(names) - gateway.MOVES_AT_ONCE
         detach = asyncio.create_task(first.node.detach(served[-1], expected_version=1))
         await until(lambda: first.node._runtime.releases._turns._waiters)
         first.may_end[next(iter(first.may_end))].set()
@@ -180,16 +179,16 @@ async def test_a_drain_serves_each_client_until_its_release_has_its_turn() -> No
 
 async def test_a_canceled_drain_releases_none_of_the_clients_that_wait_for_their_turn() -> None:
     async with gateways(lease_ms=10_000) as (first, _, _):
-        names = await first.connect(3 * hook.MOVES_AT_ONCE)
+        names = await first.connect(3 * gateway.MOVES_AT_ONCE)
         first.holds_releases = True
         drain = asyncio.create_task(first.node.drain())
-        await until(lambda: len(first.may_end) == hook.MOVES_AT_ONCE)
+        await until(lambda: len(first.may_end) == gateway.MOVES_AT_ONCE)
         undrain = asyncio.create_task(first.node.undrain())
         await until(lambda: not any(row["draining"] for row in first.node.status()["nodes"]))
         first.let_releases_end()
         await undrain
         done = await drain
-        assert (done["moved"], done["failed"]) == (hook.MOVES_AT_ONCE, len(names) - hook.MOVES_AT_ONCE)
+        assert (done["moved"], done["failed"]) == (gateway.MOVES_AT_ONCE, len(names) - gateway.MOVES_AT_ONCE)
         assert sum(map(first.node.owns, names)) == len(first.clients) == done["failed"]
 
 

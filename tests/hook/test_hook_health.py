@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftstore import RaftstoreError, Reason, Unavailable
-from raftstore.hook import forwarding as hook_forwarding
+from raftstore.hook import forwarding
 from raftstore.hook import watch as hook_watch
 from raftstore.node import gateway_api
 from raftstore.testing.waiting import until
@@ -29,9 +29,9 @@ BLOCKED = "it forwards nothing"
 @pytest.fixture(autouse=True)
 def quick_checks(monkeypatch):
     monkeypatch.setattr(hook_watch, "CHECK_INTERVAL_S", 0.2)
-    monkeypatch.setattr(hook_forwarding, "FORWARDING_INTERVAL_S", 0.2)
+    monkeypatch.setattr(forwarding, "FORWARDING_INTERVAL_S", 0.2)
     monkeypatch.setattr(gateway_api, "HEALTHY_FOR_MS", 100)
-    monkeypatch.setattr(hook_forwarding.ForwardingWatch, "_inspect", inspect_by_name)
+    monkeypatch.setattr(forwarding.ForwardingWatch, "_inspect", inspect_by_name)
 
 
 async def inspect_by_name(watch):

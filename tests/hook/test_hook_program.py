@@ -6,7 +6,7 @@ import tempfile
 
 import pytest
 
-from raftstore.hook import program as hook_program
+from raftstore.hook import program
 from raftstore.hook.program import HookMissingError, HookProgram
 from raftstore.system import programs
 
@@ -44,7 +44,7 @@ async def test_a_sandbox_may_forbid_files_in_memory(echo, monkeypatch):
     def forbid(name):
         raise OSError("this system has no memfd")
 
-    monkeypatch.setattr(hook_program, "create_memory_file", forbid)
+    monkeypatch.setattr(program, "create_memory_file", forbid)
     await echo.call("release", {"session_id": "alice"})
     assert await echo.query("list") == b'{"session_id":"alice"}\n'
 

@@ -6,10 +6,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from raftstore import SessionState
-from raftstore.hook import absent as hook_absent
-from raftstore.hook import gateway as hook
-from raftstore.hook import program as hook_program
-from raftstore.hook import watch as hook_watch
+from raftstore.hook import absent, gateway, program, watch
 from raftstore.testing.waiting import until
 from tests.hook.rig import LAPTOP, LISTING_SCRIPT, PHONE, gateways
 from tests.support.data_path import end, now
@@ -19,8 +16,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("without_tls")]
 
 @pytest.fixture(autouse=True)
 def frequent_lists(monkeypatch):
-    monkeypatch.setattr(hook_watch, "LIST_INTERVAL_S", 0.2)
-    monkeypatch.setattr(hook_watch, "REPLACE_MAX_S", 0.1)
+    monkeypatch.setattr(watch, "LIST_INTERVAL_S", 0.2)
+    monkeypatch.setattr(watch, "REPLACE_MAX_S", 0.1)
 
 
 @pytest.fixture
@@ -63,14 +60,14 @@ async def test_a_client_without_a_session_is_released_and_named_for_a_while(vpn,
     await more_lists(vpn)
     assert "client-connect" in warnings(vpn)
     assert vpn.node.owns("alice") and "release alice" not in vpn.calls()
-    monkeypatch.setattr(hook_watch, "INCIDENT_SHOWN_S", 1)
+    monkeypatch.setattr(watch, "INCIDENT_SHOWN_S", 1)
     await until(lambda: not warnings(vpn))
 
 
 async def test_a_failed_release_is_retried_and_closes_no_gate(vpn):
     with vpn.when("release-fails"):
         vpn.lists("up 1 alice", "up 2 bob")
-        await until(lambda: vpn.calls("begin").count("release bob") > 3 * hook.RELEASE_TRIES)
+        await until(lambda: vpn.calls("begin").count("release bob") > 3 * gateway.RELEASE_TRIES)
         assert "'bob' without a session, and it cannot be released" in warnings(vpn)
         assert now() < vpn.wall.deadline_ns and vpn.node.status()["ready"]
     await until(lambda: "was released" in warnings(vpn))
@@ -132,7 +129,7 @@ async def test_a_moved_session_waits_for_its_client_and_is_detached_if_that_neve
             assert second.node.owns("alice")
         await more_lists(second)
         assert second.node.owns("alice")
-        monkeypatch.setattr(hook_watch, "ARRIVAL_WAIT_S", 0)
+        monkeypatch.setattr(watch, "ARRIVAL_WAIT_S", 0)
         assert await why_detached(second) == "NO_CLIENT"
 
 
@@ -146,7 +143,7 @@ async def test_a_client_behind_a_closed_gate_is_spared_and_its_session_is_detach
         await more_lists(first)
         assert not first.inputs("release")
         first.lists()
-        monkeypatch.setattr(hook, "KEEP_S", 0)
+        monkeypatch.setattr(gateway, "KEEP_S", 0)
         await until(lambda: first.inputs("release"))
         first.node.isolate(set())
         assert await why_detached(first) == "NO_CLIENT"
@@ -246,7 +243,7 @@ async def test_one_departed_client_that_cannot_be_released_holds_up_no_other(vpn
 
     async def fail_for_alice(session_id, session):
         if session_id == "alice":
-            raise hook_program.HookError("made up")
+            raise program.HookError("made up")
         await release(session_id, session)
 
     monkeypatch.setattr(vpn.hook, "_release", fail_for_alice)
@@ -257,7 +254,7 @@ async def test_one_departed_client_that_cannot_be_released_holds_up_no_other(vpn
 
 
 async def test_a_crowd_that_has_left_is_released_a_few_at_a_time(vpn, monkeypatch):
-    monkeypatch.setattr(hook_absent, "ABSENT_MAX", 2)
+    monkeypatch.setattr(absent, "ABSENT_MAX", 2)
     names, waiting, running = [f"client-{number}" for number in range(7)], [], asyncio.Lock()
     release = vpn.hook._release
 
@@ -283,7 +280,7 @@ async def test_two_connections_are_released_if_the_hook_keeps_both(vpn):
 
 
 async def test_the_vpn_gets_time_to_end_an_earlier_connection(vpn, monkeypatch):
-    monkeypatch.setattr(hook_watch, "REPLACE_MAX_S", 60)
+    monkeypatch.setattr(watch, "REPLACE_MAX_S", 60)
     vpn.lists("up 1 alice", "up 2 alice")
     await more_lists(vpn)
     assert len(vpn.inputs("acquire")) == 1 and not vpn.inputs("release")
@@ -299,8 +296,8 @@ async def test_the_vpn_gets_time_to_end_an_earlier_connection(vpn, monkeypatch):
     ],
 )
 async def test_a_bad_list_changes_nothing_and_is_reported(vpn, monkeypatch, trouble, last, words):
-    monkeypatch.setattr(hook_program, "LIST_BYTES_MAX", 30)
-    monkeypatch.setattr(hook_program, "RELEASE_MAX_S", 0.5)
+    monkeypatch.setattr(program, "LIST_BYTES_MAX", 30)
+    monkeypatch.setattr(program, "RELEASE_MAX_S", 0.5)
     with vpn.when(trouble):
         vpn.lists("up 2 bob", last=last)
         await more_lists(vpn)
@@ -358,5 +355,5 @@ async def test_ten_thousand_strays_are_released_a_few_at_a_time_and_only_while_t
     await more_lists(vpn, 2)
     may_end.set()
     await more_lists(vpn, 2)
-    assert calls == ["release"] * hook_watch.CORRECTIONS_AT_ONCE
-    assert len(vpn.node.status()["warnings"]) == hook_watch.INCIDENTS_SHOWN_MAX
+    assert calls == ["release"] * watch.CORRECTIONS_AT_ONCE
+    assert len(vpn.node.status()["warnings"]) == watch.INCIDENTS_SHOWN_MAX

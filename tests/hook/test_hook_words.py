@@ -5,7 +5,7 @@ import tempfile
 import pytest
 
 from raftstore import Rejected, local_cluster
-from raftstore.hook import watch as hook_watch
+from raftstore.hook import watch
 from raftstore.hook.gateway import Hook
 from raftstore.hook.places import GatedPlace
 from raftstore.testing.waiting import until
@@ -33,7 +33,7 @@ async def test_only_a_hook_that_declares_it_hears_of_a_failed_attach(tmp_path, i
 
 
 async def test_the_status_shows_why_a_check_has_failed(tmp_path, monkeypatch):
-    monkeypatch.setattr(hook_watch, "CHECK_INTERVAL_S", 0.05)
+    monkeypatch.setattr(watch, "CHECK_INTERVAL_S", 0.05)
     async with gateways(tmp_path, 1, script=FULL_DISK) as (vpn,):
         [warning] = await until(lambda: vpn.node.status().get("warnings"))
         assert warning.startswith("its VPN cannot serve clients: /tmp is") and warning.endswith("full")

@@ -8,7 +8,7 @@ import pytest
 
 from raftstore import Binding, InvalidArgument, Node, TransportError
 from raftstore.local import LocalNode
-from raftstore.node import settled_check as settling
+from raftstore.node import settled_check
 from raftstore.testing.files import free_ports, node_tables, write_config
 from raftstore.testing.waiting import until
 
@@ -99,7 +99,7 @@ async def test_a_learner_needs_no_seat_and_nobody_waits_for_it(pods):
 
 
 async def test_a_witness_is_awaited_for_a_limited_time(pods, monkeypatch):
-    monkeypatch.setattr(settling, "WITNESS_WAIT_MS", 20_000)
+    monkeypatch.setattr(settled_check, "WITNESS_WAIT_MS", 20_000)
     await pods.begin(**{"vpn-3": "witness"})
     node = await pods.restart("vpn-2", cut_from=["vpn-3"])
     await node.wait_ready(15_000)

@@ -20,7 +20,7 @@ from raftstore.node.disk.persistence import Persistence
 from raftstore.node.environment import Environment
 from raftstore.ownership.events import RecentEvents
 from raftstore.protocol import ops
-from raftstore.storage import writer as worker
+from raftstore.storage import writer
 from raftstore.testing.waiting import until
 from raftstore.types import Reason, SessionState
 from tests.node.one_node import PATIENCE_S, DiskThatFails, config_in
@@ -207,7 +207,7 @@ async def test_a_disk_that_hangs_during_a_stop_does_not_block_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The directory stays locked, because the write that hangs may still complete."""
-    monkeypatch.setattr(worker, "CLOSE_MAX_S", 0.1)
+    monkeypatch.setattr(writer, "CLOSE_MAX_S", 0.1)
     monkeypatch.setattr("raftstore.node.shutdown.STOP_STEP_MS", 100)
     answers = threading.Event()
     try:

@@ -21,7 +21,7 @@ from typing import IO, Any
 from jepsen_like.sim.machine.kernel import Kernel, SimGate
 from jepsen_like.sim.machine.virtual_time import MS
 from jepsen_like.sim.patching import patched
-from raftstore.hook import program as hook_program
+from raftstore.hook import program
 from raftstore.hook.gateway import Hook
 from raftstore.hook.places import GatedPlace
 from raftstore.node.node import Node
@@ -33,7 +33,7 @@ RIGHT_BEHIND_NS = 250 * MS  # one commit plus one poll of the hook
 NO_PID = 1 << 30  # No real process has this PID.
 
 
-class SimProgram(hook_program.HookProgram):
+class SimProgram(program.HookProgram):
     """A program that lists its VPN's connections."""
 
     def declares(self, word: str) -> bool:
@@ -57,7 +57,7 @@ class SimHook(Hook):
         self._change_s = change_s
         self._violation = violation
 
-    def _make_program(self, path: str) -> hook_program.HookProgram:
+    def _make_program(self, path: str) -> program.HookProgram:
         return SimProgram(path)
 
     async def start(self) -> None:
@@ -148,7 +148,7 @@ async def _start_program(_program: str, what: str, *, stdin: IO[bytes], stdout: 
 def virtual_programs() -> Iterator[None]:
     """Temporarily make hooks start and kill simulated programs."""
     with (
-        patched(hook_program, "start_program", lambda *words, env=None, **files: _start_program(*words, **files)),
+        patched(program, "start_program", lambda *words, env=None, **files: _start_program(*words, **files)),
         patched(os, "killpg", lambda _pid, _signal: None),
     ):
         yield

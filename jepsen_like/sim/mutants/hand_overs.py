@@ -9,7 +9,7 @@ from raftstore.core.hand_over_messages import Released
 from raftstore.node.handles.reconciler import Reconciler
 from raftstore.node.handles.reconnect import Reconnect
 from raftstore.node.moves.claim import Claim
-from raftstore.node.moves.hand_over import owner as hand_over
+from raftstore.node.moves.hand_over import owner
 from raftstore.node.moves.hand_over.owner import HandOvers
 from raftstore.node.moves.hand_over.requester import Fetch
 from raftstore.node.serving.open_releases import OpenReleases
@@ -108,7 +108,7 @@ HAND_OVER_MUTANTS: dict[str, Defect] = {
     "kicked-session-roams": Defect(
         "A reconnect takes a session whose handle has been told that it ends.",
         "ends",
-        edit(hand_over._why_not_shared, "release.end_reason is not None and", "False and"),
+        edit(owner._why_not_shared, "release.end_reason is not None and", "False and"),
     ),
     "tokens-take-turns": Defect(
         "An older token evicts a newer one if both reach the same node.",

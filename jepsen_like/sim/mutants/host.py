@@ -21,7 +21,7 @@ from raftstore.node.handles.reconnect import Reconnect
 from raftstore.node.handles.registry import HandleRegistry
 from raftstore.node.handles.release import HandleReleases
 from raftstore.node.handles.retry import RetryingCall
-from raftstore.node.moves.hand_over import owner as hand_over
+from raftstore.node.moves.hand_over import owner
 from raftstore.node.requests import listing
 from raftstore.ownership import transitions
 from raftstore.ownership.records import spent_proofs
@@ -129,7 +129,7 @@ HOST_MUTANTS: dict[str, Defect] = {
         "host_rules",
         several(
             attribute(reconnect, "why_stale", lambda _: _always_fresh),
-            attribute(hand_over, "why_stale", lambda _: _always_fresh),
+            attribute(owner, "why_stale", lambda _: _always_fresh),
             edit(Reconnect._check_race, "is_stale or not may_continue", "False"),
         ),
     ),
@@ -191,12 +191,12 @@ HOST_MUTANTS: dict[str, Defect] = {
     "race-winner-trusts-a-counter": Defect(
         "A node that has just won a race hands the session over for a loser's higher counter.",
         "races",
-        edit(hand_over._why_outdated, _COMPARES_PROOFS, f"asked.nonce is None and {_COMPARES_PROOFS}"),
+        edit(owner._why_outdated, _COMPARES_PROOFS, f"asked.nonce is None and {_COMPARES_PROOFS}"),
     ),
     "race-winner-trusts-a-token": Defect(
         "A node that has just won a race hands the session over for a loser's token.",
         "races",
-        edit(hand_over._why_outdated, _COMPARES_PROOFS, f"asked.nonce is not None and {_COMPARES_PROOFS}"),
+        edit(owner._why_outdated, _COMPARES_PROOFS, f"asked.nonce is not None and {_COMPARES_PROOFS}"),
     ),
     "move-taken-for-a-rival": Defect(
         "A reconnect gets OWNERSHIP_CONFLICT because a takeover or an arrival has raised the epoch.",

@@ -13,7 +13,7 @@ from raftstore.node.handles.binder import Binder
 from raftstore.node.handles.login import NewLogin
 from raftstore.node.workers.queues import RequestQueues
 from raftstore.node.workers.worker import RemoteWorker
-from raftstore.protocol import worker_wire as wire
+from raftstore.protocol import worker_wire
 from raftstore.system import backlog
 from raftstore.testing.waiting import until, wait_until
 from tests.node.handles.bare_worker import bare
@@ -47,12 +47,12 @@ async def bare_logins(worker, count):
 async def test_the_documented_number_of_calls_is_queued_and_a_deadline_goes_first():
     async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:
         with paused(server.node):
-            for number in range(wire.WORKER_CALLS_MAX):
+            for number in range(worker_wire.WORKER_CALLS_MAX):
                 worker.tell("login", id=number, binding=address()._asdict(), timeout_ms=PATIENCE_MS)
             worker.tell("deadline", id=0)
-        answers = [await worker.read() for _ in range(wire.WORKER_CALLS_MAX + 1)]
+        answers = [await worker.read() for _ in range(worker_wire.WORKER_CALLS_MAX + 1)]
         assert [answer for answer in answers if "error" in answer] == []
-        assert ["valid_ms" in answer for answer in answers].index(True) < wire.WORKER_CALLS_MAX / 4
+        assert ["valid_ms" in answer for answer in answers].index(True) < worker_wire.WORKER_CALLS_MAX / 4
 
 
 async def test_a_node_starts_only_a_few_calls_in_each_iteration(monkeypatch):
@@ -97,7 +97,7 @@ async def test_a_node_asks_an_owner_for_only_a_few_hand_overs_at_once(monkeypatc
 async def test_a_flood_of_reads_leaves_room_for_a_login():
     async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:
         with paused(server.node):
-            for number in range(wire.WORKER_CALLS_MAX):
+            for number in range(worker_wire.WORKER_CALLS_MAX):
                 worker.tell("get", id=number, session_id="alice")
             worker.tell("login", id=10_000, session_id="alice", binding=address()._asdict())
         while (answer := await worker.read()).get("id") != 10_000:
@@ -189,7 +189,7 @@ async def test_a_last_value_counts_although_its_confirmation_is_still_queued(is_
         remote = server.node._runtime.registry.index.live["alice"].holder
         if is_lost_first:
             server.node._call(lambda _: remote.lose())
-        worker.tell("released", handle=1, value=wire.encoded(b"last"))
+        worker.tell("released", handle=1, value=worker_wire.encoded(b"last"))
         await until(lambda: queued)
         server.node._call(lambda _: remote.lose())
         handle = await server.reconnect(counter=1)

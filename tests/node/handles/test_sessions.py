@@ -21,8 +21,7 @@ from raftstore.host.worker.calls import WORKER_PAGES_SENT_MAX
 from raftstore.node.handles import holder
 from raftstore.node.requests.listing import LISTINGS_MAX
 from raftstore.node.workers import link
-from raftstore.protocol import ops
-from raftstore.protocol import worker_wire as wire
+from raftstore.protocol import ops, worker_wire
 from raftstore.testing.waiting import until
 from tests.node.handles.rig import PATIENCE_MS, SHORT_LEASE, address, both_hosts, cut_off, servers, socket_of
 from tests.node.one_node import blocking_node, config_in
@@ -104,7 +103,7 @@ async def test_the_largest_pages_leave_a_worker_connected():
         handles = await asyncio.gather(*(server.login(name, binding=widest, value=bytes(512)) for name in names))
         found = await asyncio.gather(*(ids(server) for _ in range(2 * WORKER_PAGES_SENT_MAX)))
         assert all(one == names for one in found) and all(handles)
-    assert WORKER_PAGES_SENT_MAX * wire.WORKER_SKIPPED_BYTES_MAX < wire.WORKER_UNSENT_BYTES_MAX
+    assert WORKER_PAGES_SENT_MAX * worker_wire.WORKER_SKIPPED_BYTES_MAX < worker_wire.WORKER_UNSENT_BYTES_MAX
 
 
 @both_hosts

@@ -9,8 +9,7 @@ from raftstore.host.worker import application, calls
 from raftstore.members import HOLD_VARIABLE
 from raftstore.node.handles.binder import Binder
 from raftstore.node.workers.link import WorkerLink
-from raftstore.protocol import ops
-from raftstore.protocol import worker_wire as wire
+from raftstore.protocol import ops, worker_wire
 from raftstore.testing.waiting import until, wait_until
 from tests.node.handles.held_commits import held
 from tests.node.handles.rig import PATIENCE_MS, address, both_hosts, servers
@@ -63,7 +62,7 @@ async def fill_the_window(server, creates):
 
 
 async def test_more_calls_than_the_node_accepts_all_succeed(monkeypatch):
-    monkeypatch.setattr(wire, "WORKER_CALLS_MAX", 8)
+    monkeypatch.setattr(worker_wire, "WORKER_CALLS_MAX", 8)
     monkeypatch.setattr(calls, "WORKER_BINDS_SENT_MAX", 4, raising=False)
     monkeypatch.setattr(calls, "WORKER_READS_SENT_MAX", 4, raising=False)
     async with servers(1, is_worker=True) as (server,):

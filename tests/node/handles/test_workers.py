@@ -19,7 +19,7 @@ from raftstore import (
 )
 from raftstore.host import dispatch
 from raftstore.local import LocalNode
-from raftstore.protocol import worker_wire as wire
+from raftstore.protocol import worker_wire
 from raftstore.testing.waiting import until
 from tests.node.handles.bare_worker import Bare, bare, now_ns
 from tests.node.handles.rig import (
@@ -130,7 +130,7 @@ async def test_no_other_caller_binds_a_session_that_a_worker_serves():
 
 
 async def test_calls_beyond_the_bound_are_refused_and_the_deadline_is_not(monkeypatch):
-    monkeypatch.setattr(wire, "WORKER_CALLS_MAX", 1)
+    monkeypatch.setattr(worker_wire, "WORKER_CALLS_MAX", 1)
     async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:
         await worker.login()
         waits = await worker.ask("close", handle=1)
@@ -144,7 +144,7 @@ async def test_calls_beyond_the_bound_are_refused_and_the_deadline_is_not(monkey
 
 
 async def test_a_worker_that_does_not_read_loses_its_connection(monkeypatch, caplog):
-    monkeypatch.setattr(wire, "WORKER_UNSENT_BYTES_MAX", 1_000)
+    monkeypatch.setattr(worker_wire, "WORKER_UNSENT_BYTES_MAX", 1_000)
     async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:
         bob = await server.login("bob")
         worker.writer.transport.pause_reading()
@@ -232,7 +232,7 @@ async def test_errors_in_requests_are_named():
             b"[]\n",
             b'{"op":"get"}\n',
             b'{"op":"released"}\n',
-            b" " * (wire.WORKER_SKIPPED_BYTES_MAX + 1),
+            b" " * (worker_wire.WORKER_SKIPPED_BYTES_MAX + 1),
         ):
             async with bare(server.node) as worker:
                 worker.writer.write(line)
