@@ -87,7 +87,7 @@ CHECKS: dict[str, str] = {
     "without_order": "A client is taken from a gateway without a gate that still serves it.",
     "without_proof": "A gateway fetches a client that has not just completed a handshake with it.",
     "workers": (
-        "A session leaves a node's list, and its handle stays live. A deadline overtakes a `release` event. With a "
+        "A session leaves the owned set, and its handle stays live. A deadline overtakes a `release` event. With a "
         "healthy node, a healthy worker loses its deadline, or the sessions of a dead or stuck one are neither "
         "detached nor handed on."
     ),

@@ -1,18 +1,18 @@
 """Tracks which sessions this node may act for, and until when. "Never two owners" depends on this file.
 
 Before each packet, the application calls `Owned.owns`, which answers from memory. The answer is yes only if the session
-is on this node's list and this node's lease is still valid by its own clock. A session is added to the list only when
-this process requested the binding, its own replica has applied the binding, and the caller is notified at that same
-moment. If the caller has given up by then, the application must confirm the binding first (see replica.py). Any doubt
-removes the session from the list. It is added back only while the state still shows that same binding, and the
-application is notified again (`Replica.end_giving_up`, and raftstore/node/serving/lease_regained.py).
+is in this node's *owned set* and this node's lease is still valid by its own clock. A session is added to the owned set
+only when this process requested the binding, its own replica has applied the binding, and the caller is notified at
+that same moment. If the caller has given up by then, the application must confirm the binding first (see replica.py).
+Any doubt removes the session from the owned set. It is added back only while the state still shows that same binding,
+and the application is notified again (`Replica.end_giving_up`, and raftstore/node/serving/lease_regained.py).
 
 While the answer is yes, no one else can own the session. There are four ways for someone else to get it:
 
 - **Another node gets it by a transfer.** Only the owner can freeze a session for a transfer. This node takes the
-  session off its list before it proposes the freeze, so clocks play no role.
-- **Another node takes a version that this node has released.** The session leaves the list before this node responds,
-  and stays off it until this replica shows a later version (raftstore/node/serving/open_releases.py).
+  session out of its owned set before it proposes the freeze, so clocks play no role.
+- **Another node takes a version that this node has released.** The session leaves the owned set before this node
+  responds, and stays out of it until this replica shows a later version (raftstore/node/serving/open_releases.py).
 - **Another node takes it over.** The machine allows that only after this node's lease has expired. This node has
   stopped by then, because the two measure the same lease differently. This node counts from before it sent the renewal,
   and subtracts the maximum clock drift. The machine counts from the timestamp of the log entry that holds the renewal,
@@ -21,16 +21,16 @@ While the answer is yes, no one else can own the session. There are four ways fo
   measured in the same way.
 
 An expired lease can be renewed, and other nodes may have taken sessions over in the meantime. Those sessions do not
-return to the list. The renewal takes effect here only when this replica applies it. By then the replica has applied
-every takeover that precedes it in the log, and each of them has removed its session from the list. Later takeovers must
-wait until the new lease has expired.
+return to the owned set. The renewal takes effect here only when this replica applies it. By then the replica has
+applied every takeover that precedes it in the log, and each of them has removed its session from the owned set. Later
+takeovers must wait until the new lease has expired.
 
 With `timing.short_lease_ms` the node also stops when its short lease expires, and the machine can then end the logged
 lease early. short_lease.py explains why this node has stopped by then.
 
-**No silent gap.** A session for which `owns` may have returned False leaves the list before the answer can become True
-again, and the application is notified. This holds when the lease or the event loop recovers (`LeaseKeeper._extend`),
-and when a TTL renewal arrives late (`Owned.renew`).
+**No silent gap.** A session for which `owns` may have returned False leaves the owned set before the answer can become
+True again, and the application is notified. This holds when the lease or the event loop recovers
+(`LeaseKeeper._extend`), and when a TTL renewal arrives late (`Owned.renew`).
 
 A process that leaves stops acting first and announces it afterwards, so no node has to wait for its lease.
 
@@ -131,13 +131,13 @@ class ClusterClock:
 
 
 class Owned:
-    """The list of sessions that this process may act for, with their epochs, and the expiry of the lease.
+    """The owned set: the sessions that this process may act for, with their epochs, and the expiry of the lease.
 
     Any thread may call `owns`, `epoch`, `expiring`, `lacking` and `is_giving_up`. The watchdog's thread may call
     `fence`. Everything else is for the node's event loop.
 
-    Sessions leave the list only in `_remove`, which calls `on_removal`. A worker's handle cannot read the list, so it
-    relies on that hook. The `reason` arguments are passed on to it.
+    Sessions leave the owned set only in `_remove`, which calls `on_removal`. A worker's handle cannot read the owned
+    set, so it relies on that hook. The `reason` arguments are passed on to it.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -145,7 +145,7 @@ class Owned:
         # Each session's local TTL expiry and its epoch, packed into one integer. The garbage collector would scan
         # tuples over and over, and there may be millions.
         self._held: dict[str, int] = {}
-        # Replaced whenever sessions have left the list. With a counter, two threads could lose an increment.
+        # Replaced whenever sessions have left the owned set. With a counter, two threads could lose an increment.
         self.last_loss = object()
         self._giving_up: dict[str, int] = {}  # how many proposals that give up the session are still undecided
         # Sessions that the application is releasing for such a proposal. Each maps to the epoch under which this node
@@ -153,7 +153,7 @@ class Owned:
         # released the session.
         self._released: dict[str, int] = {}
         self.has_given_up_all = False  # whether this process is leaving
-        self.fences = 0  # how many times the list was emptied, so that a gap in the lease can be detected later
+        self.fences = 0  # how many times the owned set was emptied, so that a gap in the lease can be detected later
         self.before_grant: Callable[[str], None] | None = None  # ends the handle of the session's previous binding
         self.on_removal: Callable[[Sequence[str], str], None] | None = None  # ends the handles of these sessions
         self.on_earlier_expiry: Callable[[str], None] | None = None  # called when a renewal has shortened a session
@@ -174,10 +174,10 @@ class Owned:
     def owns(self, session_id: Any, epoch: Any = None) -> bool:
         """Return whether this node may act for the session at this instant, and has this `epoch` if one is given.
 
-        Any thread may call this while the event loop changes the list and the lease. Suppose that this thread finds the
-        session on the list, the loop then removes the session and renews the lease, and this thread then reads the new
-        lease's expiry. That would be a false positive. The expiry is therefore read both before and after the list. If
-        it has changed, everything is read again.
+        Any thread may call this while the event loop changes the owned set and the lease. Suppose that this thread
+        finds the session in the owned set, the loop then removes the session and renews the lease, and this thread then
+        reads the new lease's expiry. That would be a false positive. The expiry is therefore read both before and after
+        the owned set. If it has changed, everything is read again.
         """
         while True:
             until = self._own_until_ns
@@ -194,11 +194,11 @@ class Owned:
         return epoch if epoch is not None and self.owns(session_id, epoch) else None
 
     def ends_ns(self, session_id: str) -> int:
-        """Return when the lease or the session's TTL expires, whichever comes first, or 0 if it is not on the list."""
+        """Return when the lease or the session's TTL expires, whichever comes first, or 0 if it is not owned."""
         return min(self.lease_until_ns, self.expires_ns(session_id))
 
     def expires_ns(self, session_id: str) -> int:
-        """Return when the session's TTL expires, or 0 if it is not on the list."""
+        """Return when the session's TTL expires, or 0 if it is not in the owned set."""
         return self._held.get(session_id, 0) >> EPOCH_BITS
 
     def __len__(self) -> int:
@@ -208,7 +208,7 @@ class Owned:
         return session_id in self._held
 
     def grant(self, session_id: str, epoch: int, expires_ns: int) -> bool:
-        """Put a session on the list, because its binding was committed and the caller is being notified.
+        """Put a session in the owned set, because its binding was committed and the caller is being notified.
 
         Returns False if this node is giving the session up or is leaving.
         """
@@ -222,7 +222,7 @@ class Owned:
         return True
 
     def renew(self, session_id: str, epoch: int, expires_ns: int) -> bool:
-        """Record the new expiry of the session's TTL. A session that is not on the list stays off it.
+        """Record the new expiry of the session's TTL. A session that is not in the owned set stays out of it.
 
         Returns False if the previous TTL expired first. The caller must then report the session as lost.
         """
@@ -244,10 +244,10 @@ class Owned:
             self.on_removal(session_ids, reason)
 
     def begin_giving_up(self, session_id: str, reason: str = GIVEN_UP) -> None:
-        """Take the session off the list, because this node is about to propose an operation that gives it up.
+        """Take the session out of the owned set, because this node is about to propose an operation that gives it up.
 
         This must happen before the proposal is sent, so that this node has stopped by the time another may start. The
-        session stays off the list even if the proposal fails.
+        session stays out of the owned set even if the proposal fails.
         """
         self._remove((session_id,), reason)
         self._giving_up[session_id] = self._giving_up.get(session_id, 0) + 1
@@ -261,9 +261,9 @@ class Owned:
         return list(self._giving_up)
 
     def begin_release(self, session_id: str, reason: str = GIVEN_UP) -> int:
-        """Take the session off the list while the application releases it, before anything is proposed.
+        """Take the session out of the owned set while the application releases it, before anything is proposed.
 
-        Returns the epoch that it had on the list, or 0. This counts as a proposal, so call `end_giving_up` later.
+        Returns the epoch that it had in the owned set, or 0. This counts as a proposal, so call `end_giving_up` later.
         """
         epoch = self.epoch_held(session_id) or 0
         self._released[session_id] = epoch or self._released.get(session_id, 0)
@@ -275,7 +275,7 @@ class Owned:
         self._released[session_id] = -abs(self._released[session_id])
 
     def end_giving_up(self, session_id: str) -> int:
-        """Record that the outcome of such a proposal is known. A new binding can now put the session back on the list.
+        """Record that the outcome of such a proposal is known. A new binding can now make the session owned again.
 
         If the application has released the session, and this was the last proposal, this returns the epoch under which
         the node may act again, provided that the session still belongs to it. Otherwise it returns 0.
@@ -290,28 +290,28 @@ class Owned:
     def give_up_all(self) -> list[tuple[str, int]]:
         """Own nothing from now on, because this process is leaving. Bindings that commit later do not count either.
 
-        Returns the sessions that were on the list, with their epochs. Call this before this process announces that it
-        is leaving, because other nodes may take over its sessions as soon as the cluster knows.
+        Returns the sessions that were in the owned set, with their epochs. Call this before this process announces that
+        it is leaving, because other nodes may take over its sessions as soon as the cluster knows.
         """
         self.has_given_up_all = True
         return self.fence(Reason.NODE_STOPPING)
 
     def epoch_held(self, session_id: str) -> int | None:
-        """Return the session's epoch on the list, whether or not the lease is still valid."""
+        """Return the session's epoch in the owned set, whether or not the lease is still valid."""
         held = self._held.get(session_id)
         return None if held is None else held & EPOCH_MASK
 
     def held(self) -> list[tuple[str, int]]:
-        """Return all sessions on the list with their epochs, whether or not the lease is still valid."""
+        """Return all sessions in the owned set with their epochs, whether or not the lease is still valid."""
         return [(session_id, held & EPOCH_MASK) for session_id, held in self._held.copy().items()]
 
     def expiring(self, within_ms: int) -> list[str]:
-        """Return the sessions on the list whose TTL expires within `within_ms`. Any thread may call this."""
+        """Return the sessions in the owned set whose TTL expires within `within_ms`. Any thread may call this."""
         limit = (self._now_ns() + within_ms * 1_000_000) << EPOCH_BITS
         return [session_id for session_id, held in self._held.copy().items() if held < limit]
 
     def lacking(self, session_ids: KeysView[str]) -> list[str]:
-        """Return the given sessions that are not on the list. Any thread may call this."""
+        """Return the given sessions that are not in the owned set. Any thread may call this."""
         if session_ids <= self._held.keys():  # This is the common case, and much faster to check.
             return []
         return [session_id for session_id in session_ids if session_id not in self._held]
@@ -348,16 +348,17 @@ class Owned:
     def fence(self, reason: str = LEASE_LAPSED) -> list[tuple[str, int]]:
         """Stop acting for all sessions, because the lease expired, the event loop stalled, or the node is stopping.
 
-        Returns the sessions that were on the list, with their epochs. This is the only change that another thread, the
-        watchdog's, may make. It is safe there because it only takes rights away. When the loop wakes up, it finds no
-        lease. Whatever it adds to the list in the meantime stays, and its next tick notifies the application about it.
+        Returns the sessions that were in the owned set, with their epochs. This is the only change that another thread,
+        the watchdog's, may make. It is safe there because it only takes rights away. When the loop wakes up, it finds
+        no lease. Whatever it adds to the owned set in the meantime stays, and its next tick notifies the application
+        about it.
         """
-        self._own_until_ns = 0  # first, so that `owns` is false immediately, however long the list is
+        self._own_until_ns = 0  # first, so that `owns` is false immediately, however large the set is
         self.lease_until_ns = 0
         return self.revoke_all(reason)
 
     def revoke_all(self, reason: str = LEASE_LAPSED) -> list[tuple[str, int]]:
-        """Empty the list but keep the lease. Returns the sessions that the application may be serving, with epochs."""
+        """Empty the owned set but keep the lease. Returns the sessions that may still be served, with their epochs."""
         self._emptying.append(None)
         lost = self.carried()
         self._released.update(dict.fromkeys(self._released.copy(), 0))
@@ -419,7 +420,7 @@ class LeaseKeeper:
 
     @property
     def may_act(self) -> bool:
-        """Whether `owns` would return True now for a session on the list."""
+        """Whether `owns` would return True now for a session in the owned set."""
         return self._clock.now_ns() < self._owned.own_until_ns
 
     def remaining_ms(self) -> int:
@@ -529,7 +530,7 @@ class LeaseKeeper:
             self._report_gap(previous_ns, reason)
 
     def _report_gap(self, until_ns: int, reason: str) -> bool:
-        """Empty the list and notify the application if `until_ns` has passed. Returns whether it has."""
+        """Empty the owned set and notify the application if `until_ns` has passed. Returns whether it has."""
         if self._clock.now_ns() < until_ns:
             return False
         if lost := self._owned.revoke_all(reason):

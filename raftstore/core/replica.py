@@ -4,21 +4,22 @@ Every node applies the same entries in the same order, so all copies are equal. 
 node. `Replica.apply` does this for each entry, without blocking:
 
 1. The machine applies the entry and returns the results of its operations and the sessions that changed.
-2. Sessions that this process has lost are removed from its list (`Owned` in lease.py).
+2. Sessions that this process has lost are removed from its owned set (`Owned` in lease.py).
 3. This node's callers get their answers. If an operation bound a session to this process, the session goes onto the
-   list now.
+   owned set now.
 4. The application is notified of what it has lost and what was moved here, and the audit trail gets the events.
 
 The order of steps 2 and 3 matters. One of the answers may renew this node's lease. Then `owns` could return True for a
-session that the same entry has given to another node, if the session were still on the list.
+session that the same entry has given to another node, if the session were still in the owned set.
 
-A session is added to the list only if all of the following hold. The entry bound it to this same process. The caller is
-notified at the same moment. No later operation in the entry has taken it away again, and this process is not giving it
-up. If the caller gave up before the entry arrived, the session stays off the list, unless the application confirms the
-binding (`confirm`).
+A session is added to the owned set only if all of the following hold. The entry bound it to this same process. The
+caller is notified at the same moment. No later operation in the entry has taken it away again, and this process is not
+giving it up. If the caller gave up before the entry arrived, the session stays out of the owned set, unless the
+application confirms the binding (`confirm`).
 
-A later entry may take the session away. When this replica applies that entry, it removes the session from the list.
-lease.py explains why no other process can act for the session before that, while this node has not seen the entry yet.
+A later entry may take the session away. When this replica applies that entry, it removes the session from the owned
+set. lease.py explains why no other process can act for the session before that, while this node has not seen the entry
+yet.
 """
 
 from __future__ import annotations
@@ -146,11 +147,11 @@ class Replica:
             # An owner must learn promptly what others have done to its sessions.
             for owner in applied.former_owners.union([changed.owner for changed in applied.changed]):
                 self._core.raft.want_commit(owner, index)
-        # Whatever the entry takes away must leave the list before any caller gets an answer. One of the answers may
-        # renew this node's lease, and `owns` would then return True for a session that this same entry gave to another
-        # node.
+        # Whatever the entry takes away must leave the owned set before any caller gets an answer. One of the answers
+        # may renew this node's lease, and `owns` would then return True for a session that this same entry gave to
+        # another node.
         for changed in applied.changed:
-            # A session that another node owns, and owned before this entry too, cannot be on the list.
+            # A session that another node owns, and owned before this entry too, cannot be in the owned set.
             if changed.owner == self.node_id or changed.owned_since == index:
                 self._note_change(changed, assigned)
         for node_id, incarnation, results in applied.groups:
@@ -207,7 +208,7 @@ class Replica:
         self.finish(ticket, answer, now_ns, waits)
 
     def _take_effect(self, ticket: Ticket, answer: Answer, waits: bool, now_ns: int) -> None:
-        """Update the list of owned sessions for a committed operation. `waits` is false if it committed late."""
+        """Update the owned set for a committed operation. `waits` is false if it committed late."""
         record = answer.record
         if answer.reason is not None:
             return
@@ -251,7 +252,7 @@ class Replica:
         return taken
 
     def _grant(self, record: SessionRecord, now_ns: int) -> None:
-        """Add a session to the list, unless it is already clear that this node must not act for it."""
+        """Add a session to the owned set, unless it is already clear that this node must not act for it."""
         if self._is_taken_away(record.session_id, record.epoch):  # by a later operation of the same entry
             self._lose(record.session_id, record.epoch)
         elif not self._owned.grant(record.session_id, record.epoch, self._expires_ns(record, now_ns)):
@@ -289,7 +290,7 @@ class Replica:
         If the application has released the session but it stays here after all, this node resumes acting for it and
         notifies the application. No one else can act for the session then. The state names this same process as the
         owner, under the epoch under which it acted before. This process has no other proposal in flight that could
-        change that. Everyone else has to wait for this node's lease to expire, as for every session on the list.
+        change that. Everyone else has to wait for this node's lease to expire, as for every session in the owned set.
         """
         epoch = self._owned.end_giving_up(session_id)
         if epoch and not self._is_taken_away(session_id, epoch):
@@ -345,7 +346,7 @@ class Replica:
 
     # --- ownership -----------------------------------------------------------------------------------------
     def _note_change(self, record: SessionRecord, assigned: list[SessionRecord]) -> None:
-        """Take the session off the list if this node has lost it. Add it to `assigned` if it waits for this node."""
+        """Take the session out of the owned set if this node has lost it. Add it to `assigned` if it waits here."""
         session_id = record.session_id
         mine = record.owner == self.node_id
         epoch = self._owned.carried_epoch(session_id)
@@ -363,7 +364,7 @@ class Replica:
     def _is_bound_again(self, session_id: str) -> bool:
         """Return whether this entry has only raised the epoch, for this process's next handle.
 
-        The session then stays on the list until `_take_binding` replaces or revokes it, later in the same entry.
+        The session then stays in the owned set until `_take_binding` replaces or revokes it, later in the same entry.
         """
         record = self.machine.sessions.get(session_id)
         if record is None or record.owned_since == self.machine.index or session_id not in self._owned:
@@ -456,9 +457,9 @@ class Replica:
     def install(self, machine: StateMachine, due: DueIndex | None = None) -> None:
         """Replace the whole state with that of a received snapshot.
 
-        The snapshot does not show the history that led to it. Every session on the list is therefore compared with the
-        new state, and the operations of this node's callers are answered from what the machine remembers. `due` is the
-        index of the sessions that are due. With many sessions it is slow to build, so it can be built on another
+        The snapshot does not show the history that led to it. Every session in the owned set is therefore compared with
+        the new state, and the operations of this node's callers are answered from what the machine remembers. `due` is
+        the index of the sessions that are due. With many sessions it is slow to build, so it can be built on another
         thread.
         """
         self._doubt_lease()
@@ -483,7 +484,7 @@ class Replica:
             self.early_ends += 1
 
     def _revoke_what_is_lost(self) -> None:
-        """Take every session off the list that the new state does not give to this process."""
+        """Take every session out of the owned set that the new state does not give to this process."""
         lost = [(s, e) for s, e in self._owned.carried() if self._is_taken_away(s, e)]
         for session_id, _ in lost:
             self._owned.revoke(session_id, SNAPSHOT_INSTALLED)
@@ -516,7 +517,9 @@ class Replica:
         elif ticket.request.binds and waits and answer.reason is None:
             # The caller learns that its binding was committed. But the session has changed since, so it is already
             # lost.
-            self._owned.revoke(record.session_id, SNAPSHOT_INSTALLED)  # An earlier binding may still be on the list.
+            self._owned.revoke(
+                record.session_id, SNAPSHOT_INSTALLED
+            )  # An earlier binding may still be in the owned set.
             self._lose(record.session_id, record.epoch, SNAPSHOT_INSTALLED)
         self.finish(ticket, answer, now_ns, waits)
 

@@ -227,9 +227,9 @@ class Engine:
         """Return the installed clients for which `may_stay` can be false. This runs often, so it must be fast.
 
         Behind a gate that has been open, a client may stay if it was installed with its current entry and its session
-        is attached to this node. The latter holds for every session on the node's list: the node removes a session from
-        the list before it counts a lease that comes later in the log (`Replica.apply`), and `check_gate` reads the
-        lease first.
+        is attached to this node. The latter holds for every session in the node's owned set: the node removes a session
+        from the owned set before it counts a lease that comes later in the log (`Replica.apply`), and `check_gate`
+        reads the lease first.
         """
         installed = self.installed.clients
         if not self.deadline.guarded_ns:
@@ -237,10 +237,10 @@ class Engine:
         return list(dict.fromkeys((*self._with_other_entry(), *self._not_held())))
 
     def _not_held(self) -> list[str]:
-        """Return the installed clients whose sessions are not on the node's list.
+        """Return the installed clients whose sessions are not in the node's owned set.
 
-        If there were none last time, one can appear only after a client is installed or a session leaves the list. The
-        node reports the latter before it counts a later lease. Both are read before the search, so nothing can be
+        If there were none last time, one can appear only after a client is installed or a session leaves the owned set.
+        The node reports the latter before it counts a later lease. Both are read before the search, so nothing can be
         missed.
         """
         state = (self.store.last_loss(), self.installed.revision)

@@ -2,10 +2,11 @@
 
 **Why no two handles of a session are live at once.** A handle is live only while `Owned.owns` is true, so handles on
 different nodes exclude each other (raftstore/core/lease.py). Within a node, `HandleRegistry` keeps one handle per
-session, and ends it before the session is put on the list again, regardless of who binds it. A reader checks the list
-first and the handle second, so if it finds the next binding on the list, it also finds that the handle has ended.
+session, and ends it before the session is put in the owned set again, regardless of who binds it. A reader checks the
+owned set first and the handle second, so if it finds the next binding in the owned set, it also finds that the handle
+has ended.
 
-A worker uses the same handles, which check its deadline instead of the list (raftstore/node/workers/deadline.py).
+A worker uses the same handles, which check its deadline instead of the owned set (raftstore/node/workers/deadline.py).
 Workers import this module, so nothing here may import the node.
 """
 

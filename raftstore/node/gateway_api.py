@@ -236,19 +236,19 @@ class GatewayApi:
 
     # --- the node's list of the sessions that it has bound ------------------------------------------------------------
     def held(self) -> list[str]:
-        """Return the sessions on the list, whether or not the lease is still valid."""
+        """Return the sessions in the owned set, whether or not the lease is still valid."""
         return [session_id for session_id, _ in self._runtime.owned.held()]
 
     def being_given_up(self) -> list[str]:
-        """Return the sessions that have left the list for a release, or for a proposal that is still undecided."""
+        """Return the sessions that have left the owned set for a release, or for a proposal that is still undecided."""
         return self._runtime.owned.giving_up()
 
     def holds_any(self) -> bool:
-        """Return whether there is a session on the list."""
+        """Return whether there is a session in the owned set."""
         return len(self._runtime.owned) > 0
 
     def count_held(self) -> int:
-        """Return how many sessions are on the list."""
+        """Return how many sessions are in the owned set."""
         return len(self._runtime.owned)
 
     def is_taking_over(self) -> bool:
@@ -256,15 +256,15 @@ class GatewayApi:
         return self._runtime.takeovers.taking > 0
 
     def not_held(self, session_ids: KeysView[str]) -> list[str]:
-        """Return those of the sessions that are not on the list. As far as the node knows, it owns the others."""
+        """Return those of the sessions that are not in the owned set. As far as the node knows, it owns the others."""
         return self._runtime.owned.lacking(session_ids)
 
     def last_loss(self) -> object:
-        """Return an object that is replaced whenever a session leaves the list, before any later lease takes effect."""
+        """Return an object that is replaced whenever a session leaves the owned set, before a later lease counts."""
         return self._runtime.owned.last_loss
 
     def expiring(self, within_ms: int) -> list[str]:
-        """Return the sessions on the list whose TTL expires within `within_ms`."""
+        """Return the sessions in the owned set whose TTL expires within `within_ms`."""
         return self._runtime.owned.expiring(within_ms)
 
     # --- the cluster and the node's condition -------------------------------------------------------------------------
@@ -273,7 +273,7 @@ class GatewayApi:
         return owner_of(self._runtime, session_id)
 
     async def attached_here(self) -> dict[str, tuple[int, Binding | None]]:
-        """Return the epoch and binding of each session that is attached to this node, even if it is not on the list."""
+        """Return the epoch and binding of each session that is attached here, even if it is not in the owned set."""
 
         async def scan() -> dict[str, tuple[int, Binding | None]]:
             ours = living_sessions(self._runtime, self.node.node_id)

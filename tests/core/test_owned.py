@@ -161,7 +161,7 @@ class Meanwhile(str):
 
 
 class ClockMeanwhile(FakeClock):
-    """A clock that lets another thread run when it is read, which is after `owns` has read the list."""
+    """A clock that lets another thread run when it is read, which is after `owns` has read the owned set."""
 
     def __init__(self) -> None:
         super().__init__()

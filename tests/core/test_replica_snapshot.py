@@ -35,7 +35,7 @@ def test_what_the_snapshot_shows_changed_is_removed_and_reported() -> None:
 
 
 def test_a_program_that_is_still_releasing_a_session_learns_that_the_snapshot_took_it() -> None:
-    """It is already off the list, but the data path may carry it until the release has finished."""
+    """It is already out of the owned set, but the data path may carry it until the release has finished."""
     rig = owner_rig()
     rig.owned.begin_release("s")
     there = rig.elsewhere()

@@ -39,7 +39,7 @@
                       StateMachine._newcomer in raftstore/ownership/machine.py; Replica._note_nodes
    "stop"           The owner stops acting before it asks for a freeze or a transfer.
                       Core.submit in raftstore/core/core.py
-   "grant"          A session stays off the list until the outcome of such a request is known.
+   "grant"          A session stays out of the owned set until the outcome of such a request is known.
                       Owned.grant in raftstore/core/lease.py
    "strike"         A process that applies an entry removes the session that the entry takes away from it.
                       Replica._note_change
@@ -74,7 +74,7 @@ VARIABLES machine,    \* the ownership machine after the last entry of the log. 
           life,       \* "none" before it starts, "runs", "left" if it has announced its shutdown, "dead"
           behind,     \* how many entries it has not applied
           seen,       \* the session after the last entry that it has applied
-          held,       \* the epoch under which the session is on its list, or 0 if it is not there
+          held,       \* the epoch under which the session is in the owned set, or 0 if it is not there
           giving,     \* how many of its own requests to give the session away have an unknown outcome
           lease,      \* what is left of its lease, by its own clock
           waits,      \* how long ago it sent the renewal that is in flight, or -1 if there is none
@@ -220,9 +220,9 @@ TakeOver(p) ==
                  Leases, Fences, machine.newest)
   /\ UNCHANGED <<held, giving>>
 
-(* The owner freezes the session and then transfers it. It takes the session off its list before it sends either
+(* The owner freezes the session and then transfers it. It takes the session out of the owned set before it sends either
    request. The model lets it do so when the entry is added, which is the latest moment that matters. Until the process
-   knows the outcome, the session stays off the list.
+   knows the outcome, the session stays out of the owned set.
 
    `again` says that this is a second copy of a request whose outcome the process knows already. The copy names an old
    version, so the machine refuses it, unless that rule is left out. *)

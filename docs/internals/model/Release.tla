@@ -60,7 +60,7 @@ VARIABLES history,    \* the session at each version so far
           life,       \* "none" before it starts, "runs", or "left"
           leased,     \* whether its lease is valid
           applied,    \* the version that its replica shows
-          held,       \* the epoch under which the session is on its list, or 0 if it is not there
+          held,       \* the epoch under which the session is in the owned set, or 0 if it is not there
           open,       \* its open release, or None
           binding,    \* the version that its own undecided binding expects, or 0
           read        \* the spent proofs that its program's `get` has shown, or -1 if it has no call

@@ -41,7 +41,7 @@ class News:
             self._unfenced.setdefault((session_id, epoch), now)
 
     def check_list(self, held: Container[str], giving_up: Container[str], now: int) -> None:
-        """Record the expired sessions that have left the node's list."""
+        """Record the expired sessions that have left the node's owned set."""
         for session_id in [one for one in self.expired if one not in held]:
             epoch = self.expired.pop(session_id)
             if session_id not in giving_up:

@@ -13,7 +13,7 @@ guarantee, whatever happens, so the simulator cannot detect it. These rules have
 - **One of three checks for previous processes is missing.** The other two are enough. `old-incarnation-accepted`
   removes all three.
 - **A node removes a lost session only after the answers of the same entry.** If one of them renews the lease after a
-  gap, that empties the list anyway. `struck-off-after-answers` removes both.
+  gap, that empties the owned set anyway. `struck-off-after-answers` removes both.
 - **A vote is stored without its name, but with its term.** A second candidate almost never asks in that term.
   `vote-not-persisted` stores neither.
 - **An owner responds at its own protocol level, and so not at all during a rise.** The other node reminds it a second

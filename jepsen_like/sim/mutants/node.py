@@ -297,7 +297,7 @@ NODE_MUTANTS: dict[str, Defect] = {
         several(attribute(replica.Replica, "apply", _revokes_last), _ignores_gaps),
     ),
     "lease-read-after-list": Defect(
-        "`owns()` reads the lease after the list, so a renewal in between counts.",
+        "`owns()` reads the lease after the owned set, so a renewal in between counts.",
         "torn_answer",
         several(
             edit(lease.Owned.owns, "until == self._own_until_ns", "True"),

@@ -148,7 +148,7 @@ WORKER_MUTANTS: dict[str, Defect] = {
         edit(reconciler.next_step, "if facts.is_callers:", "if facts.is_callers or facts.is_owned:"),
     ),
     "detach-spares-the-handle": Defect(
-        "Rule 2: a queued detach takes a session off the list that has got a handle since, and the handle stays live.",
+        "Rule 2: a queued detach disowns a session that has got a handle since, and the handle stays live.",
         "workers",
         several(
             attribute(Reconciler, "_detach", lambda _: _detaches_later_regardless),

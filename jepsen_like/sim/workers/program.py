@@ -74,7 +74,7 @@ class _SimLink(WorkerLink):
         super()._start(request, number, received_ns)
 
     def _check_events_came_first(self) -> None:
-        """Check that the deadline just granted covers no handle that has ended, or whose session has left the list."""
+        """Check that the new deadline covers no handle that has ended, or whose session has left the owned set."""
         process = self._process
         for handle in self._worker._handles.values():
             if not handle.is_notified and (handle.reason is not None or handle.session_id not in process.runtime.owned):

@@ -1,6 +1,6 @@
 """Checks the node's side of its workers during the run.
 
-After each step, the node's copy of each live handle is on its list, or its lease has ended. A worker learns of a
+After each step, the node's copy of each live handle is in its owned set, or its lease has ended. A worker learns of a
 removal only through that copy. A node must also send the `release` event of a handle that has ended before it grants a
 deadline. The other rules apply only if the node is healthy:
 
@@ -39,7 +39,7 @@ class WorkerWatch:
         process.on_event.append(partial(self._check_listed, process))
 
     def _check_listed(self, process: Process) -> None:
-        """Check that the node has not taken a session off its list without ending the handle."""
+        """Check that the node has not taken a session out of its owned set without ending the handle."""
         owned, registry = process.runtime.owned, process.runtime.registry
         for session_id in owned.lacking(registry.index.live.keys()):
             handle = registry.index.live[session_id].handle
@@ -51,7 +51,7 @@ class WorkerWatch:
             has_lease = owned.own_until_ns > process.loop.clock() and not has_had_gap
             if handle.reason is None and has_lease:
                 self._world.violation(
-                    "workers", f"{session_id} has left the list of {process.name}, but its handle lives"
+                    "workers", f"{session_id} has left the owned set of {process.name}, but its handle lives"
                 )
 
     def _has_deadline(self, process: Process, name: str) -> bool:

@@ -140,7 +140,7 @@ class HandleRegistry:
         return has_callback and not self.arrivals.has_takers
 
     def open(self, record: SessionRecord, holder: Holder, ttl_ms: int | None = None) -> HandleEntry:
-        """Make a new handle for a session that is on the node's list. `ttl_ms` is what its call asked for."""
+        """Make a new handle for a session that is in the node's owned set. `ttl_ms` is what its call asked for."""
         session_id, owned = record.session_id, self.runtime.owned
         owned.before_grant, owned.on_removal = self._granted, self._removed
         owned.on_earlier_expiry = self._shortened
@@ -194,11 +194,11 @@ class HandleRegistry:
 
     @property
     def is_fencing(self) -> bool:
-        """Whether sessions may have left the node's list whose handles have not been ended yet."""
+        """Whether sessions may have left the node's owned set whose handles have not been ended yet."""
         return self.runtime.owned.is_being_emptied or bool(self._fences)  # A fence goes from the first to the second.
 
     def _removed(self, session_ids: Sequence[str], reason: str) -> None:
-        """End the handles of sessions that have left the node's list. `Owned` calls this for every removal.
+        """End the handles of sessions that have left the node's owned set. `Owned` calls this for every removal.
 
         The watchdog's thread may call this too. After a large fence the handles end in slices. An embedded one is
         no longer live, and a worker gets no deadline until then.
@@ -224,9 +224,9 @@ class HandleRegistry:
             self._retire(entry)
 
     def _removed_entry(self, session_id: str) -> HandleEntry | None:
-        """Return the live entry of a session that has left the node's list, or None.
+        """Return the live entry of a session that has left the node's owned set, or None.
 
-        A session that is back on the list has lost its previous handle in `_granted`, and may have a new one.
+        A session that is back in the owned set has lost its previous handle in `_granted`, and may have a new one.
         """
         entry = self.index.live.get(session_id)
         return None if session_id in self.runtime.owned else entry

@@ -317,7 +317,7 @@ class HandleWrites:
             self.on_dropped(entry.session_id)
 
     def stop_acting(self, record: SessionRecord, reason: str) -> None:
-        """Take a session that has no live handle off the node's list."""
+        """Take a session that has no live handle out of the node's owned set."""
         if self._runtime.owned.revoke(record.session_id, reason):
             self._runtime.fenced([(record.session_id, record.epoch)], reason)
 

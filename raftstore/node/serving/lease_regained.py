@@ -6,10 +6,10 @@ node would serve them. For a host's sessions, it only tells `node/handles/reconc
 
 **Why no other node acts for a session that comes back.** The node holds a lease again, so its replica has applied the
 renewal, and with it every earlier takeover. That state names this same process as the one that bound the session. From
-here on, the usual rules for a session on the list apply (`raftstore/core/lease.py`). A takeover must wait until
+here on, the usual rules for a session in the owned set apply (`raftstore/core/lease.py`). A takeover must wait until
 the new lease expires. A transfer needs a freeze by this process, and no session comes back while such a proposal is
-undecided. Reading the state and updating the list happen in one iteration of the node's event loop. If the watchdog
-fences in between, it revokes the lease too.
+undecided. Reading the state and updating the owned set happen in one iteration of the node's event loop. If the
+watchdog fences in between, it revokes the lease too.
 """
 
 from __future__ import annotations

@@ -6,15 +6,15 @@ So whatever would bind, write, move or stop the session here must consult it.
 | stage | the session | it ends when |
 |---|---|---|
 | QUEUED | is still served | the program has room, and the session's lock is free |
-| RELEASING | is off the list, and this node proposes no binding | `on_release` and the last promise have ended |
+| RELEASING | has left the owned set, and this node proposes no binding | `on_release` and the last promise have ended |
 | OFFERED | may be taken at its version, and this node proposes nothing | all takers have withdrawn, or time is up |
 | KEEPING | may still be taken, but this node proposes `keep` until it is closed | |
 
-**Why there are never two owners.** The session leaves the list before the response. From then on it counts as being
-given up, so nothing can put it back. That ends only in `_look`, when this node's replica shows a later version. The
-machine accepts the release only for its version, and versions only grow, so every `take` has been applied by then or
-never will be. No timer, withdrawal or lost lease closes a release, and no clock matters. A later process of this node
-acts only after a binding of its own, which raises the version too.
+**Why there are never two owners.** The session leaves the owned set before the response. From then on it counts as
+being given up, so nothing can put it back. That ends only in `_look`, when this node's replica shows a later version.
+The machine accepts the release only for its version, and versions only grow, so every `take` has been applied by then
+or never will be. No timer, withdrawal or lost lease closes a release, and no clock matters. A later process of this
+node acts only after a binding of its own, which raises the version too.
 
 **The last value** travels with the response, and the `take` stores it. This node remembers it until the release is
 closed, and `keep` stores it if nobody comes.
@@ -169,7 +169,7 @@ class OpenReleases:
 
     # --- the stages ---------------------------------------------------------------------------------------------------
     def begin_releasing(self, session_id: str) -> None:
-        """Record that the session is about to leave the list. Raises Rejected if nobody wants it any more."""
+        """Record that the session is about to leave the owned set. Raises Rejected if nobody wants it any more."""
         release = self._open[session_id]
         if not release.askers:
             raise Rejected(Reason.REQUEST_EXPIRED)

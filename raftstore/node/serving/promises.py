@@ -4,15 +4,16 @@ Such a program cannot call `owns()` before each packet, and receives no callback
 because an owner may give a session away long before its lease expires. The node therefore keeps each promise by
 waiting.
 
-**Why no other node acts while a promise is valid.** The session was on the `Owned` list when the promise was made, so
+**Why no other node acts while a promise is valid.** The session was in the owned set when the promise was made, so
 `raftstore/core/lease.py` lists every way in which it can get another owner.
 
 - A takeover, a new process of this node, and a revival after another node has ended the session all wait until this
   node's lease expires. No promise extends beyond that, so a crash, a pause or a partition cannot break it.
-- This process may release the session, freeze it, or end it. `Releases.give_up` first takes the session off the
-  list, so that no further promise is made, and then waits for the last one. `ServingNode.submit` refuses any operation
-  that has not waited. `Releases.give_up_at_once` skips every session with an unexpired promise.
-- This process may leave, which ends its lease immediately. Before that it empties the list, and waits for all promises.
+- This process may release the session, freeze it, or end it. `Releases.give_up` first takes the session out of the
+  owned set, so that no further promise is made, and then waits for the last one. `ServingNode.submit` refuses any
+  operation that has not waited. `Releases.give_up_at_once` skips every session with an unexpired promise.
+- This process may leave, which ends its lease immediately. Before that it empties the owned set, and waits for all
+  promises.
 
 **Why no handle of this node is live meanwhile.** A handle would be a second server for the
 session, and the promised program could not tell. So a handle is opened only when the session's promises have expired,
@@ -108,11 +109,11 @@ class Promises:
         await self._sleep_until(min(self._until_ns.get(session_id, 0), until_ns))
 
     async def wait_for(self, request: Request) -> None:
-        """Return when the operation breaks no promise. Its session must be off the list."""
+        """Return when the operation breaks no promise. Its session must be out of the owned set."""
         await self._sleep_until(self._earliest_ns(request))
 
     async def wait_for_all(self) -> None:
-        """Return when all promises have expired. The list must be empty."""
+        """Return when all promises have expired. The owned set must be empty."""
         await self._sleep_until(max(self._until_ns.values(), default=0))
 
     def _earliest_ns(self, request: Request) -> int:

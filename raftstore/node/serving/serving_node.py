@@ -168,9 +168,9 @@ class ServingNode(Admission):
     def caller_left(self, ticket: Ticket) -> None:
         """Handle a caller that was cancelled and will never get its answer.
 
-        A session that is bound for this caller must not be owned. If it already is, it is taken off the list again. If
-        the caller was giving a session up, the program is notified of the loss, because it may have been told the
-        opposite between the cancellation and the moment this node first saw the operation.
+        A session that is bound for this caller must not be owned. If it already is, it is taken out of the owned set
+        again. If the caller was giving a session up, the program is notified of the loss, because it may have been told
+        the opposite between the cancellation and the moment this node first saw the operation.
         """
         ticket.deliver = None
         session_id = ticket.request.session_id

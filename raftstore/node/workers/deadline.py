@@ -8,9 +8,9 @@ safe, even though the worker and its node may each be paused, killed or slow:
    from before its own request, so a delay only shortens it. A takeover, and a new process of this node, wait for that
    lease. A graceful shutdown ends the lease early, so it first waits for each worker (`RemoteWorker.wait_stopped`).
 2. **Events come before later deadlines** (`RemoteWorker.renew`). Both share one ordered stream, and the node reports
-   all ended handles before it grants a deadline. No session leaves the node's list without ending its handle, because
-   `Owned` calls one hook for every removal. Many handles end in slices, or on the watchdog's thread, and until all
-   their events are queued the node grants nothing. Suppose that the cluster takes a session away without asking: it
+   all ended handles before it grants a deadline. No session leaves the node's owned set without ending its handle,
+   because `Owned` calls one hook for every removal. Many handles end in slices, or on the watchdog's thread, and until
+   all their events are queued the node grants nothing. Suppose that the cluster takes a session away without asking: it
    expires, or another node ends it or takes it over. No one else can serve it until the lease that the log had granted
    by then has expired. A later lease counts only once this node has applied the loss, which ends the handle. A deadline
    therefore either lies within the earlier lease, or reaches the worker after the event.
