@@ -56,6 +56,7 @@ class Position(NamedTuple):
     number: int
     log_index: int
     head: bytes
+    wall_ms: int | None = None  # of that event's log entry, unless the trail ends with a gap or a header
 
 
 def file_name(first: int) -> str:
@@ -181,7 +182,8 @@ def position_of(fields: Line) -> Position | None:
     head = head_of(fields, "head")
     if head is None or type(number) is not int or type(index) is not int:
         return None
-    return Position(number, index, head)
+    wall_ms = fields.get("wall_ms")
+    return Position(number, index, head, wall_ms if type(wall_ms) is int else None)
 
 
 def head_of(fields: Line, key: str) -> bytes | None:

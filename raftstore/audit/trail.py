@@ -88,6 +88,7 @@ class AuditTrail:
             directory, disk, on_problem, monotonic, files_max=bounds.files_max, free_bytes=free_bytes
         )
         self.may_compress = False
+        self.last_entry_at_open: tuple[int, int | None] = (0, None)  # the log index and wall time of the newest event
         self._backlog_events_max = bounds.backlog_events_max
         self._group_events = min(GROUP_EVENTS, bounds.backlog_events_max // 2)
         self._on_problem = on_problem
@@ -131,6 +132,7 @@ class AuditTrail:
         position, troubles = self._files.open(may_follow_format_1=is_converted)
         self.last_number = self.durable_number = position.number
         self._last_index = self.durable_index = position.log_index
+        self.last_entry_at_open = (position.log_index, position.wall_ms)
         self._last_head = self._durable_head = position.head
         self._closing = False
         self._report(troubles)

@@ -231,7 +231,7 @@ class _Walk(VerifyReport):
             self.missing(start, position.number)
         elif self.head not in (b"", position.head):
             self.problem("the chain head changes where only numbers were skipped")
-        self.last, self.last_index, self.head = position
+        self.last, self.last_index, self.head, _ = position
         self.next_number = position.number + 1
         self.batch = []
         self.batch_is_whole = True
@@ -373,5 +373,7 @@ def stops(paths: Sequence[Path], disk: Source = OS_DISK) -> Iterator[Stop]:
                 fields = parse_line(line, layout)
                 position = None if fields is None else position_of(fields)
                 if fields is not None and position is not None:
-                    yield Stop(first, *position, fields.get("event") == GAP_EVENT)
+                    yield Stop(
+                        first, position.number, position.log_index, position.head, fields.get("event") == GAP_EVENT
+                    )
                     first = position.number + 1

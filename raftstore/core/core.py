@@ -117,6 +117,7 @@ class Core:
         observer: Observer,
         store_id: int,
         level_hold: int | None = None,
+        audited: tuple[int, int | None] = (0, None),
     ) -> None:
         self.file_config = config  # what cluster.conf says
         self.config = config  # the same with the settings of the newest cluster map in the log
@@ -164,7 +165,7 @@ class Core:
             before_applying=self._before_applying,
             cluster_ms=self.cluster_clock.witnessed_ms,
         )
-        self.raft.proven_commit = proven_commit(journal)
+        self.raft.proven_commit = proven_commit(journal, audited)
         self.forgotten_commits = ForgottenCommits(self)
         self.lease = LeaseKeeper(self)
         self.short_lease = ShortLease(self, loop)

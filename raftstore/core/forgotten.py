@@ -4,8 +4,8 @@ That happens when a majority starts from old copies of its disks, as after virtu
 Those nodes elect a leader, and the node with the newest copy has to choose between its log and theirs.
 
 **The proof** is an entry of the leader that contradicts one that this node knows to be committed
-(raftstore/raft/replication.py). The commit index is not stored, but the log itself shows a lower bound
-(`proven_commit`). Both concern only this log and this cluster. An empty directory proves nothing, and a restored
+(raftstore/raft/replication.py). The commit index is not stored, but the log and the audit trail show a lower bound
+(`proven_commit`). All that concerns only this log and this cluster. An empty directory proves nothing, and a restored
 cluster has another id, so neither can raise a false alarm.
 
 Stopping grants nothing, so it is safe at any time. A mark keeps the node from starting again, because a later leader
@@ -19,6 +19,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from raftstore.core import leader
+from raftstore.ownership.batches import decode_batch
 from raftstore.raft.journal import REGULAR, HardenedJournal
 from raftstore.storage import markers
 
@@ -26,12 +27,23 @@ if TYPE_CHECKING:
     from raftstore.core.core import Core
 
 
-def proven_commit(journal: HardenedJournal) -> int:
+def proven_commit(journal: HardenedJournal, audited: tuple[int, int | None] = (0, None)) -> int:
     """Return an entry up to which this log is certainly committed, without asking any other node.
 
-    A leader proposes a batch only when it has applied all but the last few entries before it. Every release has
-    kept to the same bound.
+    `audited` is the log index and the wall time of the audit trail's newest event. Only committed entries have events.
+    The time tells that entry from another one at its index, because the trail may have outlived an earlier log.
     """
+    index, wall_ms = audited
+    if journal.base_index < index <= journal.last_index:
+        command = journal[index - journal.base_index][0]
+        batch = decode_batch(command[1:]) if command[:1] == REGULAR else None
+        if batch is not None and batch[1] == wall_ms:
+            return max(index, _proven_by_the_log(journal))
+    return _proven_by_the_log(journal)
+
+
+def _proven_by_the_log(journal: HardenedJournal) -> int:
+    """A leader proposes a batch only when it has applied all but the last few entries, in every release."""
     for position in range(len(journal) - 1, 0, -1):
         command, index, _ = journal[position]
         if command[:1] == REGULAR:

@@ -140,6 +140,7 @@ class Runtime(ServingNode):
             observer=self,
             store_id=persistence.store_id,
             level_hold=self._level_hold,
+            audited=self.audit.last_entry_at_open,
         )
         if self._level_hold is not None and persistence.journal.level > self._level_hold:
             log.warning(

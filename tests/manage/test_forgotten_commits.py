@@ -81,3 +81,23 @@ async def test_an_operator_may_give_up_the_newest_copy(running):
         await site.start("vpn-3")
         await site.seated()
         assert "FORGOTTEN" not in str(verdict(await site.cluster.ask_all()))
+
+
+async def test_the_loss_of_one_entry_is_noticed(running):
+    async with running() as site:
+        for name in OLD:
+            shutil.copytree(data_of(site, name), site.root / f"{name}.image")
+        newest = site.nodes["vpn-3"]
+        await newest.create("newcomer")
+        await until(lambda: newest._runtime.audit.durable_number == newest.audit_end(), "its trail is on disk")
+        shutil.copytree(data_of(site, "vpn-3"), site.root / "vpn-3.image")
+        await site.stop(*site.nodes)
+        for name in (*OLD, "vpn-3"):
+            shutil.rmtree(data_of(site, name))
+            (site.root / f"{name}.image").rename(data_of(site, name))
+        for name in OLD:
+            await site.start(name)
+        await site.serving(*OLD)
+        await site.start("vpn-3")
+        await until(lambda: site.nodes["vpn-3"]._runtime.failed, "vpn-3 has stopped")
+        assert "COMMITS_FORGOTTEN" in await site.nodes["vpn-3"].wait_failed()

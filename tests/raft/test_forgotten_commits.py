@@ -4,7 +4,8 @@ import pytest
 
 from raftstore.core.forgotten import proven_commit
 from raftstore.core.leader import ENTRIES_IN_FLIGHT_MAX
-from raftstore.raft.journal import NO_OP
+from raftstore.ownership.batches import join_batch
+from raftstore.raft.journal import NO_OP, REGULAR
 from raftstore.raft.replication import CommitsForgotten
 from tests.support.raft_messages import Alone, append, chunks, entry
 
@@ -34,6 +35,15 @@ def test_only_a_batch_proves_a_commit():
     node = restarted()
     node.hear("c", append(20, (10, 3), [(NO_OP, index, index) for index in range(11, 21)]))
     assert (node.raft.journal.last_index, proven_commit(node.raft.journal)) == (20, PROVEN)
+
+
+@pytest.mark.parametrize(
+    ("audited", "proven"), [((11, 1_234), 11), ((11, 1_235), 7), ((11, None), 7), ((12, 1_234), 7), ((0, None), 7)]
+)
+def test_the_audit_trail_proves_only_the_entry_that_it_shows(audited, proven):
+    node = restarted()
+    node.hear("b", append(3, (10, 3), [(REGULAR + join_batch(1, 1_234, None, []), 11, 3)]))
+    assert proven_commit(node.raft.journal, audited) == proven
 
 
 @pytest.mark.parametrize(

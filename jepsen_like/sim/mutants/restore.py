@@ -113,13 +113,15 @@ RESTORE_MUTANTS: dict[str, Defect] = {
     "commits-not-proven": Defect(
         "After a restart, a node lets a majority that was started from old copies overwrite its committed entries.",
         "forgotten",
-        attribute(core, "proven_commit", lambda _: lambda journal: 0),
+        attribute(core, "proven_commit", lambda _: lambda journal, audited: 0),
     ),
     "commits-overestimated": Defect(
         "After a restart, a node takes one entry too many for committed.",
         "proven_commit",
         attribute(
-            core, "proven_commit", lambda original: lambda journal: min(original(journal) + 1, journal.last_index)
+            core,
+            "proven_commit",
+            lambda original: lambda journal, audited: min(original(journal, audited) + 1, journal.last_index),
         ),
     ),
     "forgotten-commits-not-marked": Defect(

@@ -27,7 +27,7 @@ def complete_audit(
     names = {"cluster": config.cluster, "node_id": node.id}
     files = AuditFileWriter(node.audit_dir, bounds=config.audit, disk=disk, layout=DATA_FORMAT_1, **names)
     try:
-        (number, _, head), _ = files.open(may_follow_format_1=True)
+        (number, _, head, _), _ = files.open(may_follow_format_1=True)
         stretches = _own_stretches(unaudited, number)
         if founder_files is not None and disk.exists(str(founder_files)):
             end = (stretches[-1].last, stretches[-1].head) if stretches else (number, head)
