@@ -7,6 +7,6 @@
 | its client has arrived elsewhere | `hand_over/owner.py` | `attach.py`, on `claim.py` and `hand_over/requester.py` |
 | its node is lost | | `takeover.py`, which waits as `outages.py` says |
 
-`successors.py` chooses the nodes that receive sessions, and `caller.py` declares what the procedures need from `Node`.
+`successors.py` chooses the nodes that receive sessions, and `node_api.py` declares what procedures need from `Node`.
 The login and the reconnect of a host also build on `claim.py`, but are in `raftstore/node/handles/`.
 """
