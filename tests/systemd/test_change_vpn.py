@@ -80,7 +80,7 @@ class Administrator:
 def change_a_client(office, admin):
     admin.guide.follow("--new-key")
     text = office["vpn-1"].path("/root/phone.conf").read_text()
-    assert PRESHARED["phone"] in text and KEYS["phone"] not in text
+    assert "PresharedKey = " in text and PRESHARED["phone"] not in text and KEYS["phone"] not in text
     office["phone"].write(CLIENTS_FILE, text)
 
     def the_second_copy_works(survivor):
