@@ -182,7 +182,7 @@ _DEFECTS = [
         edit(
             Reconnect._check,
             'detail = "the token',
-            'self._registry.end(self._session_id, REPLACED)\ndetail = "the token',
+            f'self._registry.end(self._session_id, {REPLACED!r})\ndetail = "the token',
         ),
     ),
     of_the_simulator("race-loser-binds", rules.ONE_WINNER),

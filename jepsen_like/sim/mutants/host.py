@@ -23,7 +23,7 @@ from raftstore.node.handles.release import HandleReleases
 from raftstore.node.handles.retry import RetryingCall
 from raftstore.node.moves.hand_over import owner
 from raftstore.node.requests import listing
-from raftstore.ownership import transitions
+from raftstore.ownership import ATTACHED, transitions
 from raftstore.ownership.records import spent_proofs
 
 _COMPARES_PROOFS = "asked.spent_proofs not in (None, spent_proofs(record))"
@@ -232,7 +232,7 @@ CLAIM_MUTANTS: dict[str, Defect] = {
         "A login with `replace=False` takes a detached session for a free id, and ends it.",
         "host_rules",
         several(
-            edit(FirstLogin._check, "record is not None", "record is not None and record.state == ATTACHED"),
+            edit(FirstLogin._check, "record is not None", f"record is not None and record.state == {ATTACHED}"),
             _CLAIM_DOES_NOT_WAIT,
         ),
     ),
