@@ -9,7 +9,7 @@
 It needs `pip install 'aioquic==1.10.*'`, a `public_address` for each node in `cluster.conf`, and three files in DIR:
 
     openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout DIR/quic.key -out DIR/quic.crt \\
-        -subj /CN=localhost -addext subjectAltName=DNS:localhost
+        -subj /CN=localhost -addext subjectAltName=DNS:localhost -addext basicConstraints=CA:FALSE
     (umask 077; openssl rand -out DIR/ticket.key 32)
 
     python -m examples.quic_echo.server DIR/cluster.conf vpn-1 DIR

@@ -27,7 +27,7 @@ NODES = default_ids(3)
 NO_SERVICE = (ConnectionError, TimeoutError)
 CERTIFICATE = (
     "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout quic.key -out quic.crt "
-    "-subj /CN=localhost -addext subjectAltName=DNS:localhost"
+    "-subj /CN=localhost -addext subjectAltName=DNS:localhost -addext basicConstraints=CA:FALSE"
 )
 # Far longer than any test waits, so a client that is served after a drain has not waited for this timeout.
 SESSIONS = {"freeze_timeout_ms": 3_600_000}
