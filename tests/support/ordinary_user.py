@@ -38,8 +38,8 @@ def _closed_directories() -> dict[Path, set[str]]:
     """Return the closed directories above the code and the working directory, with the entries that are needed."""
     closed = defaultdict(set)
     for needed in (Path(sys.prefix), Path(sys.base_prefix), Path(raftstore.__file__).parent, Path.cwd()):
-        resolved = needed.resolve()
-        for path in (resolved, *resolved.parents[:-1]):
+        resolved = needed.resolve()  # A link in a closed directory may lead to an open one.
+        for path in (resolved, *resolved.parents[:-1], *needed.parents[:-1]):
             if path.parent.stat().st_mode & OPEN_TO_OTHERS != OPEN_TO_OTHERS:
                 closed[path.parent].add(path.name)
     return closed
