@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import builtins
+import dis
 import linecache
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -100,7 +102,10 @@ def _edited(function: Any, old: str, new: str) -> Iterator[None]:
     line = before[: before.index(old) + 1].rpartition("\n")[2]
     indentation = line[: len(line) - len(line.lstrip())]
     after = before.replace(old, new.replace("\n", "\n" + indentation))
-    function.__code__, _edited_sources[function] = _compiled(code, after), after
+    edited = _compiled(code, after)
+    if unknown := _globals_of(edited) - _globals_of(code) - {*function.__globals__, *vars(builtins)}:
+        raise LookupError(f"The module of {code.co_qualname} has no {min(unknown)}. Adapt the defect to its source.")
+    function.__code__, _edited_sources[function] = edited, after
     try:
         yield
     finally:
@@ -116,6 +121,11 @@ def _compiled(code: CodeType, source: str) -> CodeType:
     place = code.co_qualname, code.co_firstlineno
     [found] = (inner for inner in _code_in(module) if (inner.co_qualname, inner.co_firstlineno) == place)
     return found
+
+
+def _globals_of(code: CodeType) -> set[str]:
+    instructions = (one for inner in _code_in(code) for one in dis.get_instructions(inner))
+    return {one.argval for one in instructions if one.opname == "LOAD_GLOBAL"}
 
 
 def _code_in(code: CodeType) -> Iterator[CodeType]:
