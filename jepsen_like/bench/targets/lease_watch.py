@@ -15,7 +15,7 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from raftstore.node.node import Node
+from raftstore import Node
 from raftstore.system.clock import SystemClock
 
 POLL_S = 0.005

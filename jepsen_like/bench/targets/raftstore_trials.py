@@ -16,8 +16,8 @@ from typing import Any
 from jepsen_like.bench.histogram import HdrHistogram
 from jepsen_like.bench.targets.lease_watch import LeaseWatch
 from jepsen_like.bench.targets.raftstore_embedded import BINDING, Embedded
+from raftstore import Node
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
-from raftstore.node.node import Node
 from raftstore.system.clock import SystemClock
 from raftstore.types import Session
 
