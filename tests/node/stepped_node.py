@@ -33,7 +33,7 @@ class SteppedNode:
         self.gateway = AttachedGateway()
         self.session_locks = SessionLocks()
         self.kept_values = SimpleNamespace(wait_saved=AsyncMock())  # No stop has left values on the disk.
-        self.server = SimpleNamespace(
+        self.application = SimpleNamespace(
             resumes_every_arrival=lambda: True, needs_release=lambda: True, room_to_release=nullcontext
         )
         self.kinds: list[str] = []

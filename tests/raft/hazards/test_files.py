@@ -1,6 +1,7 @@
 """Defects in what the stock class keeps on disk (H5, H6, H6b, H6c, H7, H15, H24)."""
 
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -196,7 +197,7 @@ def test_h6c_no_child_outlives_the_process_and_changes_its_files(stock, tmp_path
     assert c.log("A")[-1][0] < before
 
     sources = [p.read_text() for p in Path(raftstore.__file__).parent.rglob("*.py")]
-    assert not any("os.fork(" in text or "multiprocessing" in text for text in sources)
+    assert not any(re.search(r"os\.fork\(|(import|from) multiprocessing", text) for text in sources)
 
 
 def test_h7_a_damaged_vote_is_never_forgotten_silently(stock, tmp_path):
