@@ -15,6 +15,7 @@ HEADER = struct.Struct("=IH10x")  # nlmsghdr: length and type
 ATTRIBUTE = struct.Struct("=HH")  # rtattr: length and type
 
 # Names and values from <linux/netlink.h>.
+NETLINK_ROUTE = 0  # Commands import this module on other systems too, where `socket` lacks the name.
 NETLINK_NETFILTER = 12
 _NLMSG_ERROR = 2
 _NLMSG_DONE = 3
@@ -27,7 +28,7 @@ _NETLINK_GET_STRICT_CHK = 12
 _RECEIVE_BYTES = 65_536
 
 
-def dump(message_type: int, request: bytes, family: int = socket.NETLINK_ROUTE) -> Iterator[bytes]:
+def dump(message_type: int, request: bytes, family: int = NETLINK_ROUTE) -> Iterator[bytes]:
     """Iterate over the messages of a dump, without their headers. Raises OSError on a kernel error or a timeout."""
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, family) as netlink:
         netlink.settimeout(COMMAND_TIMEOUT_S)
