@@ -81,4 +81,4 @@ async def test_a_client_is_moved_and_removed() -> None:
         cluster.freeze(last)
         assert await operators.type("remove", "alice", "--timeout", "20") == {"removed": "alice"}
         assert (await cluster.clients[leader].get("alice")).state is SessionState.TERMINATED
-        assert (await cluster.clients[leader].read_table()).entries == {}
+        assert list((await cluster.clients[leader].read_table()).entries) == ["wireguard-gone/0"]

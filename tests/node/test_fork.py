@@ -52,13 +52,12 @@ def test_a_forked_child_owns_nothing_and_holds_nothing(tmp_path: Path, kind: str
                 await until(lambda: "vpn-1" not in links.connected(), within_s=PATIENCE_S)
                 await asyncio.to_thread(gateway.wait)  # A dying process closes its links before its other files.
                 assert links.counters["PEER_CLOSED"] == before["PEER_CLOSED"] + 1 and not links.counters["IDLE_PEER"]
-                again = LocalNode(config, "vpn-1", insecure=True)
+                again = LocalNode(config, "vpn-1", insecure=True, api=False)
                 await again.start(wait_ms=None)  # The data directory is free.
                 await again.stop()
                 with socket.socket(socket.AF_UNIX) as client, pytest.raises(OSError) as refused:
                     client.connect(str(config.node("vpn-1").api.path))
-                # Only `Node` has an API here.
-                assert refused.value.errno == (errno.ECONNREFUSED if kind == "Node" else errno.ENOENT)
+                assert refused.value.errno == errno.ECONNREFUSED
                 os.kill(seen["child"], 0)  # The child is still running.
             finally:
                 os.kill(seen["child"], signal.SIGKILL)
