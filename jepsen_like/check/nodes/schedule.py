@@ -99,13 +99,13 @@ async def insist_on(steps: Mapping[str, Step], say: Callable[[str], None]) -> No
 
 async def _reattach_in_place(check: NodeCheck) -> str | None:
     """Reattach each client at the node that serves it. Random roaming might never do that."""
-    epochs = {}
+    owners = {}
     for client in check.living:
         assert client.story.served is not None and client.story.session is not None
-        epochs[client] = client.story.session.epoch
+        owners[client] = client.story.session.owner
         check.roam(client, to=client.story.served.node)
     await check.settle()
-    has_stayed = any(client.story.session and client.story.session.epoch == epoch for client, epoch in epochs.items())
+    has_stayed = any(client.story.session and client.story.session.owner == owner for client, owner in owners.items())
     return None if has_stayed else NOT_IN_PLACE
 
 

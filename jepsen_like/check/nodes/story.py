@@ -36,7 +36,7 @@ ASK_OWNS = (
 )
 ASK_THE_HANDLE = (
     "Give each connection the handle that `login` or `reconnect` returned for it, and check that handle for each "
-    "packet. `owns()` cannot tell two connections on one node apart, because a reattach there keeps the epoch. "
+    "packet. `owns()` says that this node has the session, but not which connection does. "
     "Also make sure that the probe does not send `ping-previous` over its current connection."
 )
 DO_NOT_REVIVE = (

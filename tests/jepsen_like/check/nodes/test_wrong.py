@@ -44,7 +44,7 @@ def test_a_node_that_revives_ended_sessions_is_caught(tmp_path):
     status, said = check(tmp_path, "--seed", DRAIN_FIRST, node=wrong("Revives"))
     assert status == 1, said
     assert "CONVICTED: an ended session was served." in said
-    assert "create=False" in said
+    assert "only for a fresh login" in " ".join(said.split())
 
 
 def test_a_node_that_adopts_no_session_is_caught(tmp_path):

@@ -24,7 +24,7 @@ class NeverAsks(server.Server):
 
 
 class AsksOnlyOwns(server.Server):
-    """Keeps a tunnel for each connection, and serves them all while this node owns the session in their epoch."""
+    """Keeps a tunnel for each connection, and serves them all while this node owns the session."""
 
     def __init__(self, make_host, *arguments):
         super().__init__(make_host, *arguments)
@@ -38,7 +38,7 @@ class AsksOnlyOwns(server.Server):
 
     def _from_client(self, data):
         for tunnel in self.connections[data.session_id]:
-            if self.node.owns(data.session_id, epoch=tunnel.handle.epoch):
+            if self.node.owns(data.session_id):
                 with contextlib.suppress(BadPacket):
                     self._send(tunnel.channel.encrypt(tunnel.channel.decrypt(data)), tunnel.remote)
 
@@ -66,7 +66,7 @@ class Revives(server.Server):
 class NeverTakesUp(server.Server):
     """Serves only clients that ask."""
 
-    async def adopt(self, handle):
+    async def take_up(self, handle):
         """It waits for the client."""
 
 
