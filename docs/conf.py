@@ -35,7 +35,7 @@ nitpick_ignore = [
     ("py:class", "raftstore.gate.gate.Passage"),  # Only private arguments have this type.
     ("py:class", "raftstore.system.clock.Clock"),  # Only tests and the simulator pass this and the next.
     ("py:class", "raftstore.node.environment.Environment"),
-    ("py:class", "raftstore.config.reading.NodeConfig"),  # `ClusterConfig.node` describes its public field.
+    ("py:class", "raftstore.config.nodes.NodeConfig"),  # `ClusterConfig.node` describes its public field.
 ]
 
 

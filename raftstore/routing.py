@@ -41,7 +41,7 @@ from collections.abc import Callable, Iterator
 from hashlib import sha256
 from struct import Struct
 
-from raftstore.config.reading import node_tag
+from raftstore.config.nodes import node_tag
 from raftstore.errors import InvalidArgument
 
 # -- ids that name their node ----------------------------------------------------------------------------------------

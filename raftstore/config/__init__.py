@@ -7,13 +7,12 @@ check reads that file and no other. It opens no socket, no certificate and no da
 Start reading at `tables.py`, which has the keys, and at `reading.py`, which checks them.
 
 `pasted_addresses.py` and `typed_values.py` read what people type into commands and pass to procedures.
-
-`placement.py` computes from the nodes and weights of that file where a session belongs.
 """
 
 from raftstore.config.addresses import Address, ApiEndpoint
 from raftstore.config.cluster import ClusterConfig
-from raftstore.config.reading import CLUSTER_NAME, NODE_ID, NodeConfig, node_tag
+from raftstore.config.nodes import NODE_ID, NodeConfig, node_tag
+from raftstore.config.reading import CLUSTER_NAME
 from raftstore.config.tables import GATEWAY_LEASE_MS, GATEWAY_TIMING, STRATEGIES, WEIGHT_MAX, WireguardTable
 
 __all__ = [

@@ -13,7 +13,7 @@ from raftstore.config.tables import WireguardTable
 from raftstore.members import WITNESS
 
 if TYPE_CHECKING:
-    from raftstore.config.reading import NodeConfig
+    from raftstore.config.nodes import NodeConfig
 
 
 class Clash(NamedTuple):

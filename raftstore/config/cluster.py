@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Any, Self
 
 from raftstore.config.file import ConfigFile
-from raftstore.config.reading import ConfigReader, NodeConfig
+from raftstore.config.nodes import NodeConfig
+from raftstore.config.reading import ConfigReader
 from raftstore.config.tables import (
     DEFAULT_ARCHIVE,
     SHARED_CHOICES,

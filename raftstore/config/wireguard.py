@@ -7,16 +7,15 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from ipaddress import IPv4Interface, IPv6Interface, ip_address, ip_interface, ip_network
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from raftstore.config.addresses import Address
+from raftstore.config.keys import KeyReader
+from raftstore.config.nodes import NodeConfig
 from raftstore.config.pasted_addresses import read_dns, read_endpoint, read_host_address, read_network
 from raftstore.config.tables import IPV4_MTU_MIN, IPV6_MTU_MIN, MODES, MTU_MAX, SHARED, WireguardTable
 from raftstore.config.typed_values import read_list, reading
 from raftstore.errors import InvalidArgument
-
-if TYPE_CHECKING:
-    from raftstore.config.reading import ConfigReader, NodeConfig
 
 _DEVICE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,14}\Z")
 _WIREGUARD_KEY = re.compile(r"[A-Za-z0-9+/]{43}=")
@@ -24,7 +23,7 @@ _LISTS = ("clients", "networks", "tunnel_addresses", "dns")
 _WORDS_FOR_NOTHING = ("none", "null", "nil", "off", "no", "false")
 
 
-def read_wireguard(reader: ConfigReader, data: object, strategy: str, nodes: tuple[NodeConfig, ...]) -> WireguardTable:
+def read_wireguard(reader: KeyReader, data: object, strategy: str, nodes: tuple[NodeConfig, ...]) -> WireguardTable:
     """Return the table. Raises ConfigError at the first problem."""
     table = reader.table("wireguard", WireguardTable, data)
     if strategy == "sticky":
@@ -103,7 +102,7 @@ def tunnel_interfaces(table: WireguardTable) -> list[IPv4Interface | IPv6Interfa
     return interfaces
 
 
-def _in_usual_form(reader: ConfigReader, table: WireguardTable) -> WireguardTable:
+def _in_usual_form(reader: KeyReader, table: WireguardTable) -> WireguardTable:
     def read(key: str, value: object, kind: Callable[[str], object], example: str) -> str:
         text = reader.text(f"wireguard.{key}", value, empty=True)
         return str(reader.parsed(f"wireguard.{key}", text, kind, f'it like "{example}"'))
@@ -136,7 +135,7 @@ def _tunnel_address(text: str) -> str:
     return str(address)
 
 
-def _check_ranges_are_free(reader: ConfigReader, table: WireguardTable, nodes: tuple[NodeConfig, ...]) -> None:
+def _check_ranges_are_free(reader: KeyReader, table: WireguardTable, nodes: tuple[NodeConfig, ...]) -> None:
     """Refuse client ranges that overlap addresses in use.
 
     A range that contains an address in use would give that address to a client.

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 
 from raftstore.config import Address, ClusterConfig, NodeConfig
-from raftstore.config.reading import BIND_KEYS
+from raftstore.config.nodes import BIND_KEYS
 from raftstore.doctor.jobs import run_within
 from raftstore.doctor.report import Check, Verdict
 from raftstore.system.lookups import NAME_SERVER_WAIT_S, NO_ANSWER

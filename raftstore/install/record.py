@@ -7,7 +7,7 @@ import json
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
-from raftstore.config.reading import NODE_ID
+from raftstore.config.nodes import NODE_ID
 from raftstore.hook.places import GatedPlace
 from raftstore.install.machine import InstallError, Machine
 from raftstore.service.options import RunOptions

@@ -27,7 +27,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO
 
-from raftstore.config.reading import CLUSTER_NAME, NODE_ID
+from raftstore.config.nodes import NODE_ID
+from raftstore.config.reading import CLUSTER_NAME
 from raftstore.errors import ConfigError
 from raftstore.manage.errors import ProcedureError
 from raftstore.system.file_kinds import BUNDLE, other_kind
