@@ -4,7 +4,14 @@ A client is not served from the beginning of its release, so a crowd must wait h
 The window sees only when each release begins and ends. It therefore works alike for a host in this process and for a
 worker. Workers use this module too, so it must not import the node.
 
-A wrong guess costs only time. No session is given up before its own release has ended.
+A wrong guess costs only time. No session is given up before its own release has ended. These are the
+slow cases:
+
+- If one of the first releases is quick and the others are slow, the window grows from round to round. 1,000
+  independent callbacks of two seconds then take about 16 s.
+- If callbacks suddenly slow down, the handles that have already ended wait at the new pace.
+- If a blocking callback waits for a thread that polls `is_live`, more handles end in each round. 4,000 clients take
+  about eight rounds of a second.
 """
 
 from __future__ import annotations
