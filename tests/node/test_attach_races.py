@@ -7,6 +7,7 @@ import pytest
 from raftstore import Binding, OutcomeUnknown, Reason, Rejected, Session, local_cluster
 from raftstore.client.reading import raise_outcome
 from raftstore.members import HOLD_VARIABLE
+from raftstore.node.moves.hand_over.requester import Fetch
 from raftstore.protocol import ops
 from raftstore.testing.waiting import until
 from tests.node.asking import ask_owner
@@ -72,6 +73,32 @@ async def test_one_request_at_two_nodes_has_one_loser_which_learns_the_owner(at_
             [lost] = [result for result in results if isinstance(result, Rejected)]
             assert (lost.reason, lost.owner) == (Reason.OWNERSHIP_CONFLICT, won.owner)
             assert won == await first.get(name) and won.epoch <= 2
+
+
+async def test_a_call_that_has_lost_while_it_waited_for_the_owner_proposes_nothing(monkeypatch):
+    async with local_cluster(3, timing=CALM) as nodes:
+        owner, faster, slower = nodes.values()
+        await owner.create("s", binding=address(1))
+        ask_for_release, propose, proposed = Fetch.ask_for_release, slower._propose, []
+
+        async def and_be_overtaken(fetch, record, left_ms):
+            release = await ask_for_release(fetch, record, left_ms)
+            if fetch._node is slower:
+                fetch.finish()
+                await attach(faster, "s", 7)
+                await slower.get("s")
+            return release
+
+        def note(runtime, request):
+            proposed.append(request.op)
+            return propose(runtime, request)
+
+        monkeypatch.setattr(Fetch, "ask_for_release", and_be_overtaken)
+        monkeypatch.setattr(slower, "_propose", note)
+        with pytest.raises(Rejected) as lost:
+            await attach(slower, "s", 7)
+        assert (lost.value.reason, lost.value.owner) == (Reason.OWNERSHIP_CONFLICT, faster.node_id)
+        assert ops.take not in proposed
 
 
 async def test_of_the_calls_that_wait_for_a_lost_owner_only_the_newest_moves_the_session():

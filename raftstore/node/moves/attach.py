@@ -261,6 +261,8 @@ class Attachment(Claim[Session]):
         if release is None or self._must_give_way():  # A newer call gets the same release.
             return None
         version, released_by, last_value = release
+        if (latest := self._record()) is None or latest.state_version != version:
+            return None  # Another request came first while this one waited, and may have spent its nonce.
         token = ttl_ms = None
         fields = (self._session_id, version, self._binding, self._nonce, token, ttl_ms, last_value, released_by)
         session = await self._propose(self._node._do(ops.take, fields, self._left_ms()))
