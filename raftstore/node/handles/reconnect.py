@@ -4,8 +4,8 @@ From the public call to the state machine, it passes these places. All paths are
 
 1. `SessionHost` inherits `Host.reconnect` from `host/methods.py`. A worker's call goes on to `node/workers/link.py`.
 2. `HandleHolder.reconnect` in `node/handles/holder.py` validates the arguments, and runs a `Reconnect` on the node's
-   event loop. That class derives from `Binder`, `PatientCall` and `Claim`, and `run` is in `node/moves/claim.py`.
-3. `PatientCall` in `node/handles/retry.py` queues it, takes the session's lock, and repeats the next two steps.
+   event loop. That class derives from `Binder`, `RetryingCall` and `Claim`, and `run` is in `node/moves/claim.py`.
+3. `RetryingCall` in `node/handles/retry.py` queues it, takes the session's lock, and repeats the next two steps.
 4. `Reconnect._check` compares the session with what the caller has verified, and refuses a spent proof.
 5. `Binder._step` in `node/handles/binder.py` lets `_step_here` propose `reconnect` if this node owns the session.
    Otherwise it asks the owner for a release (`node/moves/hand_over/`), and proposes the `take` from `_taking`.
