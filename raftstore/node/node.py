@@ -660,7 +660,7 @@ class Node(NodeApi):
         pairs = list(changes.items())
         request = self._requests.make(operation_for(pairs, self._runtime.current_map()), (expected_version, pairs))
         runtime = self._opened()
-        check_names(runtime.machine, changes)
+        check_names(changes, runtime.machine.table, runtime.machine.nodes)
         await self._propose(runtime, request)
         return expected_version + 1
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Container, Mapping
 from enum import IntEnum
 from functools import lru_cache
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import orjson
 
@@ -16,9 +16,6 @@ from raftstore.errors import InvalidArgument
 from raftstore.protocol.gateway_names import CONNTRACK_FULL
 from raftstore.protocol.ops import TABLE_VALUE_BYTES_MAX
 from raftstore.types import Table
-
-if TYPE_CHECKING:
-    from raftstore.ownership.machine import StateMachine
 
 GATEWAYS = "gateway/"  # Each gateway's report is the shared table entry named by this prefix and its node id.
 _OF_FITNESS = ("rank", "ill_since_ms", "checked_ms")
@@ -126,7 +123,7 @@ def is_report(node_id: str, entry: bytes, node_ids: Container[str]) -> bool:
     return node_id in node_ids or b"has_gate" in entry
 
 
-def check_names(machine: StateMachine, changes: Mapping[str, bytes | None]) -> None:
+def check_names(changes: Mapping[str, bytes | None], table: Table, node_ids: Container[str]) -> None:
     """Raise InvalidArgument if a caller wants to write under GATEWAYS, or to delete the report of a gateway.
 
     A caller may delete an entry there that is not a report, because earlier releases accepted such names.
@@ -138,7 +135,7 @@ def check_names(machine: StateMachine, changes: Mapping[str, bytes | None]) -> N
         if value is not None:
             problem = f"names that start with {GATEWAYS!r} are reserved for gateways; choose a name other than {name!r}"
             raise InvalidArgument("changes", problem)
-        if is_report(node_id, machine.table.entries.get(name, b""), machine.nodes):
+        if is_report(node_id, table.entries.get(name, b""), node_ids):
             advice = f"when that node and its VPN have stopped, run `raftstore failover --from {node_id}`"
             raise InvalidArgument("changes", f"{name!r} is the report of a gateway; {advice}")
 

@@ -182,7 +182,7 @@ SERVICE_MUTANTS: dict[str, Defect] = {
         "Any entry under `gateway/` counts as the report of a lost gateway without a gate.",
         "unserved",
         several(
-            attribute(node, "check_names", lambda _: lambda machine, changes: None),
+            attribute(node, "check_names", lambda _: lambda changes, table, node_ids: None),
             attribute(gateway_reports, "is_report", _all_are_reports),
             attribute(ungated, "is_report", _all_are_reports),
         ),
