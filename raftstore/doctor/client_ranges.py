@@ -10,9 +10,9 @@ from raftstore.config import ClusterConfig, NodeConfig, WireguardTable
 from raftstore.doctor.host_names import ResolvedNames
 from raftstore.doctor.report import Check, Verdict
 from raftstore.members import WITNESS
+from raftstore.wireguard.clients.routable import why_not_routable
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.address_conflicts import addresses_in_use
-from raftstore.wireguard.kernel.client_networks import why_not_routable
 from raftstore.wireguard.kernel.surroundings import Topology
 
 NAME = "routes"

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from raftstore.config import Address
 from raftstore.errors import Unavailable
 from raftstore.node.gateway_api import GatewayApi
-from raftstore.wireguard.kernel import state as kernel
+from raftstore.system import ip_stack
 from raftstore.wireguard.resolver import BackgroundResolver
 
 # How many of its addresses a gateway reports to the others, in `floating` mode with NAT. While it is a standby, clients
@@ -23,10 +23,10 @@ class KnownGateways(NamedTuple):
 
     # Until the node belongs to a cluster, the virtual IP may be the address of the server that is about to be replaced.
     is_member: bool = False
-    addresses: frozenset[kernel.Address] = frozenset()  # of the gateways, for which NAT must not use the virtual IP
+    addresses: frozenset[ip_stack.Address] = frozenset()  # of the gateways, for which NAT must not use the virtual IP
 
 
-def reported_addresses(addresses: Iterable[kernel.Address]) -> str:
+def reported_addresses(addresses: Iterable[ip_stack.Address]) -> str:
     """Format the first of this machine's addresses for the gateway's report."""
     return " ".join([str(address) for address in addresses][:REPORTED_ADDRESSES_MAX])
 
@@ -56,7 +56,7 @@ class MembershipWatch:
         reported = (address for node_id in places for address in self._reported_by(node_id))
         return KnownGateways(cluster_map is not None, frozenset((*named, *reported)))
 
-    def _reported_by(self, node_id: str) -> Iterator[kernel.Address]:
+    def _reported_by(self, node_id: str) -> Iterator[ip_stack.Address]:
         with contextlib.suppress(Unavailable, ValueError):  # A newer release may report something that we cannot parse.
             for text in self._store.report.addresses_of(node_id)[:REPORTED_ADDRESSES_MAX]:
                 yield ip_address(ip_address(text).packed)  # strips the zone id, which can be any text

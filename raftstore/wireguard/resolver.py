@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 from ipaddress import ip_address
 
 from raftstore.config import Address
+from raftstore.system import ip_stack
 from raftstore.system.lookups import NAME_SERVER_WAIT_S
-from raftstore.wireguard.kernel import state as kernel
 
 LOOKUPS_AT_ONCE = 64  # Other names wait their turn, and their last addresses stay in use.
 LOOKUP_EVERY_S = 10.0  # The minimum time from the end of one lookup of a name to the next.
@@ -28,7 +28,7 @@ _WAIT_STEP_S = 0.01
 
 @dataclass(slots=True)
 class _Name:
-    addresses: tuple[kernel.Address, ...] = ()  # from the last successful lookup
+    addresses: tuple[ip_stack.Address, ...] = ()  # from the last successful lookup
     problem: str | None = None  # why the last lookup failed
     ended_s: float = -math.inf  # when the last lookup ended
     is_running: bool = False
@@ -47,7 +47,7 @@ class BackgroundResolver:
         self._turns = threading.Semaphore(LOOKUPS_AT_ONCE)
         self._refreshed_s = -math.inf
 
-    def addresses(self, place: Address) -> tuple[kernel.Address, ...]:
+    def addresses(self, place: Address) -> tuple[ip_stack.Address, ...]:
         """Return the cached addresses, and start a new lookup if they are stale."""
         if place.ip is not None:
             return (place.ip,)
@@ -56,7 +56,7 @@ class BackgroundResolver:
             self._begin(place.host, name)
         return name.addresses
 
-    def known(self, place: Address) -> tuple[kernel.Address, ...]:
+    def known(self, place: Address) -> tuple[ip_stack.Address, ...]:
         """Return the cached addresses. Only a name that has never been requested is looked up."""
         name = self._names.get(place.host)
         return self.addresses(place) if name is None else name.addresses
@@ -118,7 +118,7 @@ class BackgroundResolver:
             self._turns.release()
 
 
-async def addresses_of(place: Address) -> tuple[kernel.Address, ...]:
+async def addresses_of(place: Address) -> tuple[ip_stack.Address, ...]:
     """Resolve one host for a command. The result is empty if that fails, or takes longer than `NAME_SERVER_WAIT_S`."""
     names = BackgroundResolver()
     await names.wait_for([place], is_command=True)

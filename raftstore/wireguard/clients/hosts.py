@@ -9,7 +9,7 @@ from ipaddress import ip_address, ip_network
 from raftstore.config import Address, ClusterConfig, WireguardTable
 from raftstore.members import ClusterMap
 from raftstore.wireguard.clients.entry import Host, Network
-from raftstore.wireguard.kernel.client_networks import why_not_routable
+from raftstore.wireguard.clients.routable import why_not_routable
 from raftstore.wireguard.resolver import BackgroundResolver
 
 Sites = Mapping[Host, Collection[Network]]  # the networks behind a client, keyed by each of its addresses

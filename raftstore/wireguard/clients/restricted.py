@@ -6,9 +6,9 @@ from collections.abc import Iterable, Mapping
 from ipaddress import ip_network
 
 from raftstore.errors import InvalidArgument
+from raftstore.system.ip_stack import covers
 from raftstore.wireguard.clients.access import ACCESS_LISTS_MAX
 from raftstore.wireguard.clients.entry import ClientEntry, Network
-from raftstore.wireguard.kernel.state import covers
 
 _NESTED = "A restricted site can send from any address in its networks, so they cannot contain other clients."
 

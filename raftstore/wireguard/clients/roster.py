@@ -13,6 +13,7 @@ from raftstore.config.pasted_addresses import read_endpoint, read_network
 from raftstore.config.typed_values import reading
 from raftstore.errors import InvalidArgument
 from raftstore.protocol.ops import TABLE_VALUE_BYTES_MAX
+from raftstore.system.ip_stack import covers
 from raftstore.wireguard.clients.access import access_list
 from raftstore.wireguard.clients.entry import (
     DISABLED,
@@ -30,8 +31,7 @@ from raftstore.wireguard.clients.hosts import HostsInUse, named_in, sites_of
 from raftstore.wireguard.clients.keys import check_key
 from raftstore.wireguard.clients.restricted import RestrictedClients
 from raftstore.wireguard.clients.retired import Retired
-from raftstore.wireguard.kernel.client_networks import why_not_routable
-from raftstore.wireguard.kernel.state import covers
+from raftstore.wireguard.clients.routable import why_not_routable
 
 LABEL_CHARS_MAX = 200  # The label of a WireGuard client. A longer one raises InvalidArgument.
 # The checks of one client need each of its addresses many times, so this many recent ones stay parsed. Networks are

@@ -17,8 +17,8 @@ from ipaddress import ip_network
 from raftstore.config import WireguardTable
 from raftstore.system.programs import CommandError
 from raftstore.wireguard.clients.client_file import without
+from raftstore.wireguard.clients.routable import why_not_routable
 from raftstore.wireguard.kernel import state as kernel
-from raftstore.wireguard.kernel.client_networks import why_not_routable
 from raftstore.wireguard.kernel.client_setup import Prefixes
 from raftstore.wireguard.kernel.device import Peer
 from raftstore.wireguard.kernel.fallback_routes import Ways, set_fallback_routes

@@ -15,10 +15,6 @@ from raftstore.system.programs import run
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.state import MARK, Network
 
-# A larger network, such as half of the Internet, would override the default route.
-IPV4_PREFIX_MIN = 8
-IPV6_PREFIX_MIN = 7
-
 
 def routed_networks(version: int, *selectors: str) -> list[Network]:
     """Return the networks that the gateways on this machine route to their clients."""
@@ -63,12 +59,3 @@ class ClientNetworks:
         lines = [f"route {verb} {n} dev {self._tunnel} protocol {MARK} metric {1 if ':' in n else 0}" for n in networks]
         if lines:
             run("ip", "-force", "-batch", "-", text="\n".join(lines), ignore=ignore)
-
-
-def why_not_routable(network: Network) -> str | None:
-    """Return why no gateway can route this network to a client, regardless of its machine, or None."""
-    if network.prefixlen < (IPV4_PREFIX_MIN if network.version == 4 else IPV6_PREFIX_MIN):
-        return "is so large that it would override the default route"
-    if network.is_multicast or network.is_link_local or network.is_loopback or not int(network.broadcast_address):
-        return "cannot be routed"
-    return None

@@ -9,9 +9,7 @@ import socket
 import struct
 from collections.abc import Iterable, Sequence
 from ipaddress import (
-    IPv4Address,
     IPv4Interface,
-    IPv6Address,
     IPv6Interface,
     ip_interface,
 )
@@ -23,14 +21,13 @@ from raftstore.system import apparmor, error_texts
 from raftstore.system.ip_stack import EVERYWHERE as EVERYWHERE
 from raftstore.system.ip_stack import SETTINGS as SETTINGS
 from raftstore.system.ip_stack import TABLES as TABLES
+from raftstore.system.ip_stack import Address as Address
 from raftstore.system.ip_stack import Network as Network
 from raftstore.system.ip_stack import covers as covers
 from raftstore.system.ip_stack import ip_versions as ip_versions
 from raftstore.system.ip_stack import setting as setting
 from raftstore.system.programs import FLAGS, CommandError, NotReadyYet, ask_device, run
 from raftstore.wireguard.kernel.netlink import dump, read_attributes
-
-Address = IPv4Address | IPv6Address
 
 MARK = 82  # identifies a gateway's own proxy entries, forwarding sysctls and rules
 MAIN_TABLE = 254

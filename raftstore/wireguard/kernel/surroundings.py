@@ -10,8 +10,8 @@ from ipaddress import ip_address, ip_network
 from raftstore.config import WireguardTable
 from raftstore.config.tables import IPV6_MTU_MIN
 from raftstore.wireguard.clients.hosts import HostsInUse, Sites
+from raftstore.wireguard.clients.routable import why_not_routable
 from raftstore.wireguard.kernel import state as kernel
-from raftstore.wireguard.kernel.client_networks import why_not_routable
 from raftstore.wireguard.kernel.device import Peer
 from raftstore.wireguard.kernel.routes import KernelRoute, Routes, machine_routes
 from raftstore.wireguard.kernel.state import MAIN_TABLE, Address, Network
