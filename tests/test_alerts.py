@@ -12,7 +12,7 @@ import pytest
 from raftstore import local_cluster
 from raftstore.manage.status.causes import Cause
 from raftstore.manage.status.verdict import problems
-from raftstore.manage.status.views import Unanswered
+from raftstore.manage.views import Unanswered
 from raftstore.node.http.metrics import ApiMetrics, describe_metrics
 from raftstore.testing.waiting import until
 from tests.support.prometheus import METRICS_IN_RULES, RULES, Recording, promtool

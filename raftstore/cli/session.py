@@ -32,7 +32,7 @@ from raftstore.client import Client, Forbidden, Placed
 from raftstore.config import NodeConfig
 from raftstore.errors import InvalidArgument, RaftstoreError, Rejected
 from raftstore.manage.explaining import Service, service_of
-from raftstore.manage.status.views import NOT_IN_FILE, Unanswered, View, is_lost_to_majority
+from raftstore.manage.views import NOT_IN_FILE, Unanswered, View, is_lost_to_majority
 from raftstore.protocol.ops import NUMBER_MAX, SESSION_VALUE_BYTES_MAX, is_id
 from raftstore.status import Explanation, SessionJson, Status
 from raftstore.system.durations import format_exact_duration

@@ -20,7 +20,7 @@ from raftstore.config.tables import FLOATING
 from raftstore.manage.status.causes import Condition
 from raftstore.manage.status.health import Health, check_health
 from raftstore.manage.status.takeover import takeovers
-from raftstore.manage.status.views import (
+from raftstore.manage.views import (
     NO_MEMBER,
     NOT_IN_FILE,
     SERVES,

@@ -25,7 +25,7 @@ from raftstore.install.systemd import Service, is_replaceable, is_written_by_ins
 from raftstore.manage.bundles.file_format import CONFIG, REVOKED, SERVER_KEY, Bundle
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.progress import Progress, silent
-from raftstore.manage.status.views import Unanswered
+from raftstore.manage.views import Unanswered
 from raftstore.members import WITNESS
 from raftstore.service.options import RunOptions
 from raftstore.status import Status

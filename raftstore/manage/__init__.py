@@ -12,6 +12,7 @@ from raftstore.system.lazy_imports import import_name
 # Start with `cluster.py`, through which the procedures reach the nodes. Each folder has the procedures of one subject,
 # such as `status/` for `raftstore status`. The other files are:
 #
+#   credentials.py, views.py              what a procedure presents to the nodes, and what they answer
 #   new_cluster.py, data_directory.py     write the files of a new cluster
 #   cluster_map.py                        reads and changes the members and the shared settings
 #   maintenance.py, majority.py           move work off a node, and tell whether it may stop

@@ -47,8 +47,8 @@ from raftstore.manage.status.causes import Condition as Condition
 from raftstore.manage.status.health import Health as Health
 from raftstore.manage.status.health import check_health as check_health
 from raftstore.manage.status.verdict import Verdict as Verdict
-from raftstore.manage.status.views import Row as Row
-from raftstore.manage.status.views import Unanswered as Unanswered
+from raftstore.manage.views import Row as Row
+from raftstore.manage.views import Unanswered as Unanswered
 from raftstore.manage.wireguard.changing import ChangedWireguardClient as ChangedWireguardClient
 from raftstore.manage.wireguard.changing import set_wireguard_client as set_wireguard_client
 from raftstore.manage.wireguard.client_settings import WireguardClientSettings as WireguardClientSettings

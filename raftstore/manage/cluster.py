@@ -26,9 +26,8 @@ from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.config.typed_values import refuse_empty
 from raftstore.errors import RaftstoreError
 from raftstore.manage.errors import CHECK_DNS, RENEW, USE_OWN_RELEASE, NoNodeAnswersError
-from raftstore.manage.starting import runs_as_services, service_start
-from raftstore.manage.status.missing_addresses import about_nat
-from raftstore.manage.status.views import (
+from raftstore.manage.starting import about_nat, runs_as_services, service_start
+from raftstore.manage.views import (
     NOT_IN_FILE,
     WAITS_LONGER,
     TimedOut,
@@ -48,7 +47,7 @@ from raftstore.version import OLDEST_SUPPORTED
 
 if TYPE_CHECKING:
     from raftstore.client import Client
-    from raftstore.manage.certificates.credentials import Credentials
+    from raftstore.manage.credentials import Credentials
     from raftstore.members import ClusterMap
 
 TIMEOUT_DEFAULT_S = 5.0
@@ -367,7 +366,7 @@ class Cluster:
 
     @functools.cached_property
     def _credentials(self) -> Credentials:
-        from raftstore.manage.certificates.credentials import Credentials  # A Unix socket does not need this import.
+        from raftstore.manage.credentials import Credentials  # A Unix socket does not need this import.
 
         return Credentials(self.config.ca_path, *self.identity)
 

@@ -15,7 +15,7 @@ from raftstore.manage.cluster import Cluster
 from raftstore.manage.cluster_map import current_map, was_removed
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, reporting, silent
-from raftstore.manage.status.views import best_of, lease_of
+from raftstore.manage.views import best_of, lease_of
 from raftstore.status import DrainAnswer, FailoverAnswer, TransferAnswer, UndrainAnswer
 from raftstore.system.moving_timeout import moving_timeout
 from raftstore.system.wording import counted, is_a_witness, sessions_wait

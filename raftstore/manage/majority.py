@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
-from raftstore.manage.status.views import answers
+from raftstore.manage.views import answers
 from raftstore.status import Status
 from raftstore.system.wording import listed
 

@@ -1,11 +1,14 @@
-"""Tells how a cluster's nodes are started: as services on their own machines, or by hand in a test setup."""
+"""Advice for nodes that do not answer: whether to start them as services or by hand, and what NAT may need."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
+from raftstore.system.wording import listed
+
 if TYPE_CHECKING:  # `raftstore --help` imports this module.
-    from raftstore.config import ClusterConfig
+    from raftstore.config import ClusterConfig, NodeConfig
 
 
 def has_own_machine(config: ClusterConfig, node_id: str) -> bool:
@@ -22,3 +25,11 @@ def runs_as_services(config: ClusterConfig) -> bool:
 def service_start(node_id: str) -> str:
     """Return the command that starts an installed node."""
     return f"systemctl start raftstore@{node_id}"
+
+
+def about_nat(nodes: Iterable[NodeConfig]) -> str:
+    """Return advice for those of these silent nodes that have `bind` but no `api_bind`, or an empty string."""
+    names = [n.id for n in nodes if n.bind.host != n.peer.host and n.api.kind == "tcp" and n.api_bind is None]
+    if not names:
+        return ""
+    return f"If there is NAT, set api to the public address, and api_bind to a local one, for {listed(names)}"

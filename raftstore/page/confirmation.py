@@ -12,7 +12,7 @@ from collections.abc import Collection
 from raftstore.client import Client
 from raftstore.errors import RaftstoreError
 from raftstore.manage.cluster import Cluster
-from raftstore.manage.status.views import Views, answers
+from raftstore.manage.views import Views, answers
 from raftstore.status import Status
 
 

@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple
 from raftstore.config import ClusterConfig
 from raftstore.manage.status.causes import Cause, Condition
 from raftstore.manage.status.verdict import RULE_OUT_SLOWNESS, STILL_STARTING, about_working_vpn, problems, verdict
-from raftstore.manage.status.views import WAITS_LONGER, Views, answers
+from raftstore.manage.views import WAITS_LONGER, Views, answers
 
 DOWN = {Cause.NO_MAJORITY, Cause.NOT_BOOTSTRAPPED}
 MAY_BE_DOWN = {

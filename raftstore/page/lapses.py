@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from raftstore.errors import RaftstoreError
 from raftstore.manage.cluster import Cluster
-from raftstore.manage.status.views import Views, current_answers
+from raftstore.manage.views import Views, current_answers
 from raftstore.page.lanes import ATTACHED, Lapse, SessionHistory
 
 LAPSES_KEPT_MAX = 1_000

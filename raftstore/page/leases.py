@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from enum import Enum
 from typing import NamedTuple
 
-from raftstore.manage.status.views import Views, answers, best_of, is_sticky
+from raftstore.manage.views import Views, answers, best_of, is_sticky
 from raftstore.page.history import Event, is_takeover
 from raftstore.status import Status
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from raftstore.client import Client
 from raftstore.errors import RaftstoreError
 from raftstore.manage.cluster import Cluster
-from raftstore.manage.status.views import Views, is_sticky, knowing
+from raftstore.manage.views import Views, is_sticky, knowing
 from raftstore.page.lanes import EVENTS_MAX, TrailCache
 from raftstore.page.leases import LeaseHistory
 from raftstore.status import Status

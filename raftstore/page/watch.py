@@ -20,7 +20,7 @@ from raftstore.manage.status.links import ask_until_settled
 from raftstore.manage.status.remarks import remarks
 from raftstore.manage.status.takeover import takeovers
 from raftstore.manage.status.verdict import verdict
-from raftstore.manage.status.views import GONE, Views, answers, best_of, knowing, lease_of, releases, rows
+from raftstore.manage.views import GONE, Views, answers, best_of, knowing, lease_of, releases, rows
 from raftstore.members import WITNESS
 from raftstore.page import history
 from raftstore.page.clients import ClientList, Selection

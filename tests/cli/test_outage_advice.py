@@ -6,7 +6,7 @@ from raftstore.config import ClusterConfig
 from raftstore.config.timings import BUSY
 from raftstore.manage.status.remarks import remarks
 from raftstore.manage.status.verdict import verdict
-from raftstore.manage.status.views import TimedOut, Unanswered
+from raftstore.manage.views import TimedOut, Unanswered
 from tests.support.fake_node import FakeNode, first_map
 
 OFF = TimedOut("no answer in time (--timeout waits longer)")

@@ -4,7 +4,7 @@ import pytest
 
 from raftstore.config import ClusterConfig
 from raftstore.manage.status.verdict import verdict
-from raftstore.manage.status.views import Unanswered
+from raftstore.manage.views import Unanswered
 from tests.support.fake_cluster import CONFIG, cli
 from tests.support.fake_node import FakeNode
 

@@ -7,7 +7,7 @@ import pytest
 from raftstore import local_cluster
 from raftstore.gateway import engine, health
 from raftstore.manage.status.verdict import verdict
-from raftstore.manage.status.views import rows
+from raftstore.manage.views import rows
 from raftstore.testing.waiting import until
 from tests.support.data_path import TIMING, DataPath, gateways
 

@@ -9,7 +9,7 @@ import pytest
 
 from raftstore import InvalidArgument, Node, Reason, Rejected, local_cluster
 from raftstore.manage.status.verdict import verdict
-from raftstore.manage.status.views import Unanswered
+from raftstore.manage.views import Unanswered
 from raftstore.ownership.gateway_reports import GATEWAYS, GatewayReport
 from raftstore.testing.waiting import until
 from tests.hook.rig import PHONE, Vpn

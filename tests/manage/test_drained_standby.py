@@ -6,7 +6,7 @@ from raftstore import local_cluster
 from raftstore.manage.status.causes import Cause, Condition
 from raftstore.manage.status.remarks import remarks
 from raftstore.manage.status.verdict import problems, verdict
-from raftstore.manage.status.views import Unanswered
+from raftstore.manage.views import Unanswered
 from raftstore.testing.waiting import until
 from tests.support.data_path import carrier, cut_off, drain, gateways, names_for, serve
 

@@ -3,7 +3,7 @@
 import pytest
 
 from raftstore.local import local_cluster
-from raftstore.manage.status.views import Unanswered, rows
+from raftstore.manage.views import Unanswered, rows
 from raftstore.testing.waiting import until
 from tests.support.statuses import node_status, peer_status
 

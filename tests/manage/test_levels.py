@@ -3,7 +3,7 @@
 import pytest
 
 from raftstore.manage.status.levels import about_levels
-from raftstore.manage.status.views import Unanswered
+from raftstore.manage.views import Unanswered
 from tests.support.statuses import node_status, peer_status
 
 IDS = ["vpn-1", "vpn-2", "vpn-3"]

@@ -9,7 +9,7 @@ from raftstore.manage.status.causes import Condition
 from raftstore.manage.status.health import check_health
 from raftstore.manage.status.links import ask_until_settled
 from raftstore.manage.status.verdict import problems, verdict
-from raftstore.manage.status.views import Unanswered
+from raftstore.manage.views import Unanswered
 from tests.support.statuses import node_status, peer_status
 
 

@@ -7,7 +7,7 @@ from raftstore.manage.status.causes import Cause, Condition
 from raftstore.manage.status.remarks import remarks
 from raftstore.manage.status.takeover import takeovers
 from raftstore.manage.status.verdict import problems, verdict
-from raftstore.manage.status.views import Unanswered, lease_of, rows
+from raftstore.manage.views import Unanswered, lease_of, rows
 from raftstore.page.headline import summary
 from raftstore.testing.waiting import until
 

@@ -3,7 +3,7 @@
 import pytest
 
 from raftstore.manage.status.takeover import takeovers
-from raftstore.manage.status.views import Unanswered
+from raftstore.manage.views import Unanswered
 from tests.support.statuses import lease_status, node_status, peer_status
 
 NODES = ("holder", "standby", "witness")

@@ -12,7 +12,7 @@ import pytest
 
 from raftstore.errors import OutcomeUnknown, Unavailable
 from raftstore.manage.cluster import Cluster
-from raftstore.manage.status.views import TimedOut
+from raftstore.manage.views import TimedOut
 from raftstore.page.file_names import file_name
 from raftstore.page.server import HEADERS
 from raftstore.testing.waiting import wait_until

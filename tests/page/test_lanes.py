@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftstore.manage.status.views import Unanswered
+from raftstore.manage.views import Unanswered
 from raftstore.page.lanes import Mark, Phase, TrailCache, lane
 from raftstore.page.leases import LeaseHistory
 from tests.support.page_events import T0, event

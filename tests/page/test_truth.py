@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftstore.manage.status.views import TimedOut, Unanswered
+from raftstore.manage.views import TimedOut, Unanswered
 from raftstore.page import scans
 from raftstore.page.watch import LISTED
 from raftstore.types import Binding

@@ -6,7 +6,7 @@ import time
 import pytest
 
 from raftstore.manage.cluster import Cluster
-from raftstore.manage.status.views import TimedOut
+from raftstore.manage.views import TimedOut
 from raftstore.protocol.gateway_names import NOWHERE
 from tests.page.rig import ask, listed, with_clients
 from tests.support.fake_node import first_map

@@ -7,7 +7,7 @@ import pytest
 
 from jepsen_like.tunnel.user import received, udp
 from raftstore.manage import Cluster
-from raftstore.manage.status.views import answers
+from raftstore.manage.views import answers
 from raftstore.testing.waiting import WaitFailed, wait_until
 from raftstore.wireguard.clients.keys import new_key, new_preshared_key, public_key
 from tests.systemd.machines import PATIENCE_S, until

@@ -10,7 +10,7 @@ from jepsen_like.tunnel.user import Crowd, udp, why_no_laboratory
 from raftstore import manage
 from raftstore.errors import RaftstoreError
 from raftstore.manage import Condition
-from raftstore.manage.status.views import answers
+from raftstore.manage.views import answers
 from raftstore.testing.network import INSIDE, GatewayNetwork
 from raftstore.testing.waiting import until
 from tests.support.effort import BUSY_TIMING

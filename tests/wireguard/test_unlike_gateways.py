@@ -7,7 +7,7 @@ import pytest
 from jepsen_like.tunnel.user import why_no_laboratory
 from raftstore import OutcomeUnknown, RaftstoreError, Unavailable, __version__, manage
 from raftstore.manage import Cause
-from raftstore.manage.status.views import answers
+from raftstore.manage.views import answers
 from raftstore.manage.wireguard.clients import change_table
 from raftstore.testing.network import Site
 from raftstore.testing.waiting import until

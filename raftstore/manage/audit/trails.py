@@ -24,7 +24,7 @@ from raftstore.config import ClusterConfig
 from raftstore.errors import InvalidArgument, RaftstoreError
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import NoNodeAnswersError, ProcedureError
-from raftstore.manage.status.views import Unanswered
+from raftstore.manage.views import Unanswered
 from raftstore.status import Status
 
 if TYPE_CHECKING:

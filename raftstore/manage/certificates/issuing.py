@@ -17,7 +17,7 @@ from raftstore.errors import RaftstoreError, TransportError
 from raftstore.manage.cluster import OPERATOR, Cluster
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, silent
-from raftstore.manage.status.views import Views, answers
+from raftstore.manage.views import Views, answers
 from raftstore.members.revoked_names import beyond
 from raftstore.transport import certs
 from raftstore.transport.certs import Issued, issue_client, issue_node

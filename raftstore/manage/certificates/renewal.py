@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftstore.manage.certificates.issuing import starts_at_or_after
 from raftstore.manage.cluster import OPERATOR, Cluster
 from raftstore.manage.progress import Progress, silent
-from raftstore.manage.status.views import NOT_IN_FILE
+from raftstore.manage.views import NOT_IN_FILE
 from raftstore.system.shell import shell_command
 from raftstore.transport.certs import read_revoked
 

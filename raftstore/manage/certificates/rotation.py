@@ -28,8 +28,7 @@ from raftstore.manage.certificates.issuing import after_revocations, certify
 from raftstore.manage.certificates.revocation import revoked_for_issuing
 from raftstore.manage.cluster import OPERATOR, Cluster
 from raftstore.manage.errors import ProcedureError, RefusedError
-from raftstore.manage.members.removal import connected_to
-from raftstore.manage.status.views import NOT_IN_FILE, Unanswered, Views, answers
+from raftstore.manage.views import NOT_IN_FILE, Unanswered, Views, answers, connected_to
 from raftstore.transport.certs import Issued, create_ca, has_name_of_our_ca, issue_node, write_certificates
 from raftstore.transport.chains import chain_to
 from raftstore.transport.pem import certificates_in, pem_of

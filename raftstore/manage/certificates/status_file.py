@@ -8,7 +8,7 @@ from typing import IO, cast
 
 from raftstore.config import ClusterConfig
 from raftstore.errors import ConfigError
-from raftstore.manage.status.views import NOT_IN_FILE, Unanswered, View, Views
+from raftstore.manage.views import NOT_IN_FILE, Unanswered, View, Views
 from raftstore.status import Status
 from raftstore.system.text_files import read_named, refuse_undecodable
 

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from raftstore.config import ClusterConfig
 from raftstore.errors import TransportError
-from raftstore.manage.status.views import Views, answers, is_sticky
+from raftstore.manage.views import Views, answers, is_sticky
 from raftstore.members.revoked_names import REVOKED_NAMES_MAX
 from raftstore.status import Status
 

@@ -7,9 +7,8 @@ from raftstore.client import Client
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.cluster_map import local_map, member_in
 from raftstore.manage.errors import RefusedError
-from raftstore.manage.members.removal import connected_to
 from raftstore.manage.progress import Progress, reporting
-from raftstore.manage.status.views import best_of
+from raftstore.manage.views import best_of, connected_to
 from raftstore.members import ClusterMap
 
 SILENCE_MAX_S = 600.0  # how long a new node may make no progress. The operator has to start it within this time.

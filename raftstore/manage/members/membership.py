@@ -28,7 +28,7 @@ from raftstore.manage.members import changed_node, node_files
 from raftstore.manage.members.catching_up import wait_for_vote
 from raftstore.manage.members.removal import probe, take_out
 from raftstore.manage.progress import Progress, reporting, silent
-from raftstore.manage.status.views import Unanswered, Views, answers, best_of, lag_of, lease_of
+from raftstore.manage.views import Unanswered, Views, answers, best_of, lag_of, lease_of
 from raftstore.manage.wireguard.hosts import check_no_client_covers
 from raftstore.members import LEARNER, VOTER, ClusterMap, Member, addressed
 from raftstore.system.shell import quoted, shell_command

@@ -13,7 +13,7 @@ from raftstore.manage.cluster_map import change_map, current_map, member_in, was
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.maintenance import drain_node
 from raftstore.manage.progress import Progress
-from raftstore.manage.status.views import Unanswered, lease_of
+from raftstore.manage.views import Unanswered, connected_to, lease_of
 from raftstore.members import ClusterMap, Member
 from raftstore.members.revoked_names import REVOKED_NAMES_MAX
 from raftstore.status import Status
@@ -70,11 +70,6 @@ async def probe(cluster: Cluster, status: Status, node_id: str, *, lost: bool) -
     if not is_there and not lost:
         raise RefusedError(f"{node_id} does not answer. Start it, or pass --lost if it is permanently gone.")
     return answers
-
-
-def connected_to(status: Status) -> set[str]:
-    """The members that a node is connected to, and the node itself."""
-    return {status["node"], *(row["node"] for row in status["peers"] if row["connected"])}
 
 
 def _check_majority(cluster_map: ClusterMap, node_id: str, connected: set[str]) -> None:

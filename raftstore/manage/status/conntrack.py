@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from raftstore.config.tables import FLOATING
-from raftstore.manage.status.views import SERVES, Views, answers, rows
+from raftstore.manage.views import SERVES, Views, answers, rows
 from raftstore.system import conntrack
 
 

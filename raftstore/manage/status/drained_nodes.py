@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftstore.manage.status.takeover import takeovers
-from raftstore.manage.status.views import DRAINING, SERVES, Views, best_of, is_sticky, rows
+from raftstore.manage.views import DRAINING, SERVES, Views, best_of, is_sticky, rows
 from raftstore.status import Status
 
 NODES_WITH_STANDBY = 2  # One serves, and the other could take over from it.

@@ -11,7 +11,7 @@ from raftstore.manage.status.links import ask_until_settled
 from raftstore.manage.status.missing_addresses import about_missing_addresses
 from raftstore.manage.status.remarks import remarks
 from raftstore.manage.status.verdict import Verdict, problems, verdict
-from raftstore.manage.status.views import Row, Unanswered, Views, rows
+from raftstore.manage.views import Row, Unanswered, Views, rows
 from raftstore.status import Status
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from raftstore.manage.status.views import Views, answers, best_of, is_sticky, member_ids
+from raftstore.manage.views import Views, answers, best_of, is_sticky, member_ids
 from raftstore.members import HOLD_VARIABLE, LEVEL_SERVED
 from raftstore.status import Status
 from raftstore.system.wording import counted

@@ -9,7 +9,7 @@ from collections.abc import Collection, Set
 
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.status.split_brain import ask_and_confirm
-from raftstore.manage.status.views import DRAINING, NOT_READY, SERVES, View, Views, answers, best_of, is_sticky, rows
+from raftstore.manage.views import DRAINING, NOT_READY, SERVES, View, Views, answers, best_of, is_sticky, rows
 from raftstore.system.polling import Polling
 
 CONNECT_WAIT_S = 3.0  # A node that has just started may take two redials, of up to a second each, to reach all peers.

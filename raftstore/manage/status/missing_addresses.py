@@ -9,14 +9,14 @@ It also finds nodes whose API may lack its address, because only their peer port
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 
 from raftstore.config import ClusterConfig, NodeConfig
+from raftstore.manage.starting import about_nat
 from raftstore.manage.status.conntrack import with_full_table
-from raftstore.manage.status.views import Views, answers
+from raftstore.manage.views import Views, answers
 from raftstore.system.lookups import host_name
-from raftstore.system.wording import listed
 
 ACCEPT_WAIT_S = 1.0  # how long `raftstore status` waits for a connection to a member's peer address
 
@@ -31,14 +31,6 @@ async def about_missing_addresses(views: Views, config: ClusterConfig) -> list[s
         if not any(await _try_all(others)):
             silent = []
     return [_remark(node, views) for node in silent] + _about_silent_apis(views, config)
-
-
-def about_nat(nodes: Iterable[NodeConfig]) -> str:
-    """Return advice for those of these silent nodes that have `bind` but no `api_bind`, or an empty string."""
-    names = [n.id for n in nodes if n.bind.host != n.peer.host and n.api.kind == "tcp" and n.api_bind is None]
-    if not names:
-        return ""
-    return f"If there is NAT, set api to the public address, and api_bind to a local one, for {listed(names)}"
 
 
 def _about_silent_apis(views: Views, config: ClusterConfig) -> list[str]:

@@ -26,7 +26,7 @@ from raftstore.manage.status.verdict import (
     not_rejoined,
     verdict,
 )
-from raftstore.manage.status.views import (
+from raftstore.manage.views import (
     NOT_IN_FILE,
     TimedOut,
     Unanswered,

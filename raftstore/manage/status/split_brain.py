@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from raftstore.manage.cluster import Cluster
-from raftstore.manage.status.views import View, Views, answers, is_sticky
+from raftstore.manage.views import View, Views, answers, is_sticky
 from raftstore.members.lineage import is_successor
 from raftstore.system.wording import listed
 

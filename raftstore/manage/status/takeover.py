@@ -9,7 +9,7 @@ from typing import NamedTuple
 from raftstore.config.tables import FLOATING
 from raftstore.manage.majority import has_majority_without
 from raftstore.manage.status.conntrack import with_full_table
-from raftstore.manage.status.views import (
+from raftstore.manage.views import (
     DRAINING,
     GONE,
     NO_ANSWER,

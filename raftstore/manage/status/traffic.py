@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from raftstore.manage.status.conntrack import with_full_table
 from raftstore.manage.status.takeover import STEP_NAMES
-from raftstore.manage.status.views import GONE, Views, answers, rows
+from raftstore.manage.views import GONE, Views, answers, rows
 from raftstore.status import Status
 from raftstore.system.wording import counted, listed
 

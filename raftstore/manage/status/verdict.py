@@ -23,7 +23,7 @@ from raftstore.manage.status.links import about_missing_links
 from raftstore.manage.status.split_brain import about_two_clusters, about_two_holders
 from raftstore.manage.status.takeover import STEP_NAMES, Readiness, Takeover, full_reason, takeovers
 from raftstore.manage.status.traffic import about_unanswered_clients
-from raftstore.manage.status.views import (
+from raftstore.manage.views import (
     DRAINING,
     GONE,
     NO_ANSWER,

@@ -17,7 +17,7 @@ from raftstore.config import Address, WireguardTable
 from raftstore.errors import RaftstoreError
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
-from raftstore.manage.status.views import answers
+from raftstore.manage.views import answers
 from raftstore.members import ClusterMap
 from raftstore.status import Status
 from raftstore.system.shell import shell_command

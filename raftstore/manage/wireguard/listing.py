@@ -9,7 +9,7 @@ from typing import Literal, NamedTuple
 
 from raftstore.client import Client
 from raftstore.manage.cluster import Cluster
-from raftstore.manage.status.views import answers
+from raftstore.manage.views import answers
 from raftstore.manage.wireguard.clients import gateways_of
 from raftstore.protocol.gateway_names import NOWHERE
 from raftstore.status import ClientStatus, Status

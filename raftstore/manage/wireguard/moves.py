@@ -11,7 +11,7 @@ from raftstore.errors import Rejected
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress, reporting, silent
-from raftstore.manage.status.views import Unanswered, is_lost_to_majority, lease_of
+from raftstore.manage.views import Unanswered, is_lost_to_majority, lease_of
 from raftstore.manage.wireguard.clients import POLL_S, gateways_of, living_session, unknown_client
 from raftstore.protocol.gateway_names import ADDRESS
 from raftstore.system.polling import Polling

@@ -129,6 +129,11 @@ def log_ends(statuses: Mapping[str, Status]) -> dict[str, tuple[int, int]]:
     return {name: (status["last_term"], status["last_index"]) for name, status in statuses.items()}
 
 
+def connected_to(status: Status) -> set[str]:
+    """Return the members that a node is connected to, and the node itself."""
+    return {status["node"], *(row["node"] for row in status["peers"] if row["connected"])}
+
+
 def is_sticky(status: Status) -> bool:
     """Whether the node is a separate cluster, and so knows nothing about the others."""
     return status["strategy"] == "sticky"
