@@ -43,6 +43,8 @@ def owner(target: Target, session_id: str, files: tuple[Path, ...], at_ms: int, 
     exit status is 1 if the files have no answer, their hash chain is broken, or nodes contradict each other. It is 6 if
     there is an answer, but a node is unreachable or has damaged files, or no second node confirms it.
 
+    Asking the nodes needs only the role read, and room for copies of their files in TMPDIR.
+
     \b
       raftstore audit owner alice --at "2026-12-17 03:12"
       raftstore audit owner alice --at 2h --api

@@ -150,6 +150,10 @@ def revoke(target: Target, names: tuple[str, ...], file_only: bool, from_file: b
     It exits with 1 unless the cluster has committed the revocation, and each node that answers has it. The file keeps
     the names anyway. Without a majority, or if this machine cannot reach the nodes, use --file-only.
 
+    You may also write lines by hand: a name, and a time such as "2026-12-22 10:00", which is in UTC unless it has a
+    zone. # starts a comment. A line without a time refuses future certificates too, and never reaches the cluster.
+    Check the file with `raftstore config check`, because any other word counts as a name.
+
     \b
       raftstore cert revoke alice
       raftstore cert revoke --from-file

@@ -121,6 +121,8 @@ def set_settings(target: Target, pairs: tuple[str, ...]) -> None:
     Several keys change atomically, because some depend on each other. The key `timing` selects a preset for the leases
     and Raft's timeouts: dedicated, busy or distant, from the fastest takeover to the most tolerant.
 
+    A new timing causes no election and no lost lease. It is refused while a voter responds too slowly for it.
+
     \b
       raftstore config set timing busy
       raftstore config set timing.lease_ttl_ms 2000

@@ -87,6 +87,10 @@ def install(
     Running it again changes nothing. A newer bundle updates the files, but keeps your local edits. A running node is
     never restarted. It picks up new certificates automatically.
 
+    If you have edited cluster.conf, the bundle's is saved as cluster.conf.new. The bundle's `revoked` lines are merged
+    into yours. A server.key that is replaced is kept too, and one that no client of the running cluster expects is
+    refused.
+
     --drain, --no-gate, --hook, --gate and --announce are passed to the service, as in `raftstore run`. They are
     remembered until you give any of them again, which replaces them all.
 

@@ -43,6 +43,9 @@ def page(target: Target, port: int, manage: bool) -> None:
     warns before it cuts off the client through which you are logged in with SSH. If the nodes are slow or far
     away, pass a longer --timeout.
 
+    It shows a gap in ownership only if it was open during the gap, or if the gateway was shut down gracefully.
+    Otherwise it draws a pale line. The banner turns gray as soon as a node's lease is unconfirmed.
+
     To view a cluster remotely, forward the port with ssh and open the URL that the command prints:
 
     \b

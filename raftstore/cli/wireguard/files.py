@@ -34,6 +34,9 @@ def import_(target: Target, file: str, dry_run: bool, rules_moved: bool) -> None
     FILE is the server's wg-quick configuration, its systemd-networkd .netdev file, or wg-easy's wg0.json. Use - for
     stdin. Nothing in it is executed, so a file that denies packets or runs a script needs --rules-moved.
 
+    A peer keeps its PresharedKey, AllowedIPs, Endpoint and PersistentKeepalive, and a name in its comment becomes its
+    name and label. A peer that PiVPN or wg-easy has disabled stays disabled, and wg-easy's expiry dates are kept.
+
     If the file has an error, nothing is changed. Existing clients are never modified, so you can repeat an interrupted
     import. An unusable AllowedIPs item, Endpoint or keepalive is reported and left out, and so is a peer that cannot be
     served at all, or whose key you have removed or replaced. The exit status is then 6, except in a dry run.
