@@ -162,6 +162,9 @@ def tunnel_command(**given: Any) -> None:
 
     In floating and balanced mode each gateway has one network interface, and the clients are behind a NAT.
 
+    The table at the end shows how long the first client got no reply. Its column "last client" includes up to a second
+    of that client's own pause, and "later" is the longest silence while the gateway came back.
+
     The exit status is 1 if two gateways ever carried a client at the same time, or if a client did not recover. It is 2
     if this machine cannot run the gateways or a requested fault.
     """
@@ -320,7 +323,7 @@ def for_minutes(faults: Iterable[str], minutes: float) -> Iterator[str]:
 
 
 def table_of(trials: Sequence[FaultTrial]) -> Table:
-    """Return one row for each fault. `docs/internals/testing.md` explains the columns."""
+    """Return one row for each fault. The command's help explains the columns."""
     table = Table("fault", "tries", "median", "longest", "TCP", "last client", "later")
     for fault in dict.fromkeys(trial.fault for trial in trials):
         chosen = [trial for trial in trials if trial.fault == fault]

@@ -1,4 +1,14 @@
-"""Lists the scenes of `workers`, and plays them on clusters of their own, side by side."""
+"""Lists the scenes of `workers`, and plays them on clusters of their own, side by side.
+
+| cluster | its hosts | its scenes |
+|---|---|---|
+| `workers` | `WorkerHost`, beside `raftstore run` | all that apply to any host, and the faults of workers |
+| `embedded` | `SessionHost`, in the process of its node | all that apply to any host |
+| `timers` | both kinds, with `release_veto=False` or `on_arrival` | those of `timers.py` and `releases.py` |
+
+The timers last a few seconds, and scenes read them from the cluster's own clock. So they notice a timer that is too
+short, one that is too long, and one that never fires.
+"""
 
 from __future__ import annotations
 
