@@ -280,9 +280,10 @@ class Cluster:
         except Forbidden as refusal:
             if self._own_node is None:
                 raise
+            directory = self.config.tls_dir
             raise Forbidden(
-                f"{refusal}. This machine has only its node's certificate. Run this where you ran `raftstore "
-                f"init`, or copy {OPERATOR}.pem and {OPERATOR}.key from there into {self.config.tls_dir}."
+                f"{refusal}. {directory} has only a node's certificate. Run this in the directory that "
+                f"`raftstore init` created, or copy {OPERATOR}.pem and {OPERATOR}.key from there into {directory}."
             ) from None
 
     async def _choose_node(self, avoid: str | None) -> NodeConfig:

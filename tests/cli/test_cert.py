@@ -218,7 +218,7 @@ def test_a_failure_to_issue_is_reported_in_one_line(cluster: Path, tmp_path: Pat
     (tmp_path / "ca.key").unlink()
     missing = cli("cert", "renew", "-c", str(cluster), "vpn-1")
     assert missing.exit_code == 1
-    assert "ca.key: no such file. Run this on the machine that has it" in missing.stderr
+    assert "ca.key: no such file. If you keep the CA's key elsewhere, copy it back under that name" in missing.stderr
 
 
 def test_renewing_a_client_points_to_the_right_command(cluster: Path, tmp_path: Path) -> None:

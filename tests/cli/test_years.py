@@ -78,7 +78,9 @@ def test_a_nodes_own_machine_says_where_to_run_an_operators_command(tmp_path, mo
     for name in ("operator", "ca", "vpn-2", "vpn-3"):
         (tmp_path / f"{name}.key").unlink()
     result = cli(command, "--node", "vpn-2", "--config", str(tmp_path / "cluster.conf"))
-    assert (result.exit_code, "Run this where you ran `raftstore init`" in result.stderr) == (1, True), result.stderr
+    assert result.exit_code == 1
+    assert f"{tmp_path} has only a node's certificate" in result.stderr, "The operator's may be on this machine too."
+    assert "Run this in the directory that `raftstore init` created" in result.stderr
 
 
 @pytest.mark.parametrize(("status", "is_heard"), [(0, False), (6, True)])

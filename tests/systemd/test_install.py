@@ -95,7 +95,7 @@ def installed(tmp_path_factory):
             assert f"{machine.name} of the cluster vpn is installed.\n" in printed
             assert printed.rstrip().endswith("\n  raftstore status") and "raftstore bootstrap" not in printed
         assert "raftstore bootstrap" in machine.attempt("raftstore status").stdout
-        assert "Run this where you ran `raftstore init`" in machine.attempt("raftstore bootstrap").stdout
+        assert "the directory that `raftstore init` created" in machine.attempt("raftstore bootstrap").stdout
         site.desk.type("raftstore bootstrap")
         for machine in site.gateways:
             machine.wait_state("active")

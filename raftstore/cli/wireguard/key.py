@@ -30,8 +30,8 @@ def rotate_key(target: Target, yes: bool) -> None:
     the bundles, restart the gateways, and put the new public key into each client's file. Clients keep their own keys
     and addresses.
 
-    Run it where you ran `raftstore init`. If it is interrupted, run it there again. It does not generate another key
-    while a running gateway lacks the new one. The old key is kept in a file next to server.key.
+    Run it in the directory that `raftstore init` created. If it is interrupted, run it there again. It does not
+    generate another key while a running gateway lacks the new one. The old key is kept in a file next to server.key.
     """
     rotated = asyncio.run(rotate_wireguard_key(target, confirm=None if yes else _ask, progress=print_progress))
     show(target.output, rotated._asdict(), *_next_steps(gateways_of(target).key, rotated))

@@ -29,8 +29,8 @@ def read_ca(config: ClusterConfig, *, progress: Progress = silent) -> Issued:
     key = config.ca_path.with_suffix(".key")
     if os.path.exists(config.ca_path) and not os.path.exists(key):
         raise TransportError(
-            f"{key}: no such file. Run this on the machine that has it, because only the CA's key "
-            "can issue certificates. If it is lost, replace the CA: raftstore cert rotate-ca"
+            f"{key}: no such file. If you keep the CA's key elsewhere, copy it back under that name, because only "
+            "that key can issue certificates. If it is lost, replace the CA: raftstore cert rotate-ca"
         )
     ca = Issued.read(config.ca_path, key)
     end = ca.certificates[0].not_valid_after_utc
