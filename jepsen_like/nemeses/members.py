@@ -159,7 +159,7 @@ async def asked(cluster: FaultyCluster, edit: Edit) -> str | None:
             continue
         try:
             async with Client(cluster.endpoint(node), timeout_s=CALL_TIMEOUT_S) as client:
-                now = await client.cluster_map()
+                now = await client.cluster_map(consistency="linearizable")  # A restarted node may have an old one.
                 wanted = None if now is None else edit(now)
                 if wanted is not None:
                     await client.change_map(wanted)
