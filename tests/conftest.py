@@ -103,10 +103,14 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
-    """Run more processes than there are cores, because many tests wait. If files are named, run them in this one."""
+    """Run more processes than there are cores, because many slow tests wait. If files are named, run them in this one.
+
+    The quick tests hardly wait, so a further process would only import them all once more.
+    """
     if all(Path(argument.partition("::")[0]).is_file() for argument in config.args):
         return 0
-    return min(PROCESSES_PER_CPU * len(os.sched_getaffinity(0)), PROCESSES_MAX)
+    per_cpu = 1 if tiers.leaves_out_slow(config) else PROCESSES_PER_CPU
+    return min(per_cpu * len(os.sched_getaffinity(0)), PROCESSES_MAX)
 
 
 class Scheduling(LoadFileScheduling):
@@ -121,18 +125,20 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Scheduling |
     return Scheduling(config, log) if config.getoption("dist") == "loadfile" else None
 
 
-def pytest_sessionstart(session: pytest.Session) -> None:
-    """Make each process start importing at a different file, if all files are collected.
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(
+    collector: pytest.Collector,
+) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    """Make each process start importing at a different folder.
 
     In a fresh checkout, every file must be compiled. This way the processes share that work instead of repeating it.
     """
-    config = session.config
+    report = yield
     name, count = os.environ.get("PYTEST_XDIST_WORKER"), os.environ.get("PYTEST_XDIST_WORKER_COUNT")
-    if name and count and config.args == config.getini("testpaths"):
-        found = (file for file in TESTS.rglob("test_*.py") if file.parent.name not in collect_ignore)
-        files = sorted(str(file) for file in found if not tiers.pytest_ignore_collect(file, config))
-        first = len(files) * int(name.removeprefix("gw")) // int(count)
-        config.args = files[first:] + files[:first]
+    if name and count and isinstance(collector, pytest.Directory) and collector.path == TESTS:
+        first = len(report.result) * int(name.removeprefix("gw")) // int(count)
+        report.result = report.result[first:] + report.result[:first]
+    return report
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -160,12 +166,15 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
     """Collect each test's garbage before the next test starts, and exempt what outlives a file from collections.
 
     So a leaked socket or coroutine is reported near the test that leaked it, and no collection is long enough to start
-    an election among nodes on the real clock.
+    an election among nodes on the real clock. Only the last collection of a file is a full one, because each full one
+    walks through all that the file's earlier tests have left in caches.
     """
     result = yield
-    gc.collect()
     if nextitem is None or nextitem.path != item.path:
+        gc.collect()
         gc.freeze()
+    else:
+        gc.collect(1)
     return result
 
 
