@@ -1,20 +1,25 @@
 """`pytest --costs` lists the tests that cost too much for the quick tier, as lines for tests/expensive.txt.
 
-A test's cost is its CPU time, with that of its child processes, or half of its duration if it mostly waits. Measure on
-an idle machine. The first test of a file also pays for lazy imports and shared fixtures, so read the list before you
-copy from it.
+A test's cost is its CPU time, with that of its child processes, or its duration if that is longer. A function is
+expensive if the average of its cases is. But each file keeps its cheapest function, if that costs little in all, so
+that the quick tier still reaches what the file is about. The tests of the guarantees in test_tiers.py stay too.
+
+Measure on an idle machine. The first test of a file also pays for lazy imports and shared fixtures, so read the list
+before you copy from it.
 """
 
 from __future__ import annotations
 
 import resource
 import time
-from collections.abc import Generator
+from collections import defaultdict
+from collections.abc import Generator, Mapping
+from statistics import fmean
 
 import pytest
 
-COST_MAX_S = 0.5  # somewhat above the cheapest entries of the list, because costs vary from run to run
-WAITING_SHARE = 0.5  # There are two processes for each CPU, so another test can use it meanwhile.
+COST_MAX_S = 0.1  # somewhat above the cheapest entries of the list, because costs vary from run to run
+SPARED_MAX_S = 0.5  # for all cases of a file's cheapest function together
 
 BEGUN = pytest.StashKey[tuple[float, float]]()
 
@@ -31,7 +36,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         type=float,
         nargs="?",
         const=COST_MAX_S,
-        help=f"List the tests that cost more than this, by default {COST_MAX_S}.",
+        help=f"List the tests whose cases cost more than this on average, by default {COST_MAX_S}.",
     )
 
 
@@ -46,16 +51,32 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     if report.when == "teardown" and BEGUN in item.stash:
         cpu_before_s, begun_s = item.stash[BEGUN]
         report.cpu_s = cpu_s() - cpu_before_s  # Attributes travel with the report to the process that prints.
-        report.cost_s = max(report.cpu_s, (time.perf_counter() - begun_s) * WAITING_SHARE)
+        report.cost_s = max(report.cpu_s, time.perf_counter() - begun_s)
     return report
+
+
+def too_expensive(costs_s: Mapping[str, float], limit_s: float) -> dict[str, float]:
+    """Given the cost of each case, return the functions that do not belong in the quick tier, with their average."""
+    files = defaultdict(lambda: defaultdict(list))
+    for nodeid, cost_s in costs_s.items():
+        files[nodeid.partition("::")[0]][nodeid.partition("[")[0]].append(cost_s)
+    found = {}
+    for functions in files.values():
+        over = {name: fmean(cases) for name, cases in functions.items() if fmean(cases) > limit_s}
+        total_s, cheapest = min((sum(cases), name) for name, cases in functions.items())
+        if len(over) == len(functions) and total_s <= SPARED_MAX_S:
+            del over[cheapest]
+        found |= over
+    return found
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
     if (limit_s := config.getoption("costs")) is None:
         return
     measured = [report for reports in terminalreporter.stats.values() for report in reports if hasattr(report, "cpu_s")]
-    expensive = sorted((report for report in measured if report.cost_s > limit_s), key=lambda report: -report.cost_s)
-    terminalreporter.section(f"{len(expensive)} of {len(measured)} tests cost more than {limit_s:g} s")
-    for report in expensive:
-        terminalreporter.write_line(f"{report.cost_s:6.2f} s  (CPU {report.cpu_s:5.2f} s)  {report.nodeid}")
-    terminalreporter.write_line(f"All tests took {sum(report.cpu_s for report in measured):.0f} s of CPU time.")
+    expensive = too_expensive({report.nodeid: report.cost_s for report in measured}, limit_s)
+    terminalreporter.section(f"{len(expensive)} test functions cost more than {limit_s:g} s for each case")
+    for name in sorted(expensive, key=expensive.get, reverse=True):
+        terminalreporter.write_line(f"{expensive[name]:6.2f} s  {name}")
+    cpu_time_s = sum(report.cpu_s for report in measured)
+    terminalreporter.write_line(f"All {len(measured)} tests took {cpu_time_s:.0f} s of CPU time.")
