@@ -19,11 +19,9 @@ class News:
         self.expired: dict[str, int] = {}
         self._bindings: dict[str, int] = {}  # the epoch of each session whose current binding has been owned
 
-    def bound(self, session_id: str, epoch: int) -> None:
+    def bound(self, session_id: str) -> None:
         """Record a new binding, which allows `owns()` to become true once without a callback."""
         self._bindings.pop(session_id, None)
-        if session_id in self.expired:  # The binding may have raised the epoch, and `on_fenced` names the last one.
-            self.expired[session_id] = epoch
 
     def turned_true(self, session_id: str, epoch: int, now: int) -> None:
         """Record that `owns()` became true. A new binding gets no `on_fenced`, which would make the program drop it."""
@@ -48,8 +46,12 @@ class News:
                 self._unfenced.setdefault((session_id, epoch), now)
 
     def fenced(self, session_id: str, epoch: int) -> None:
-        """Record that the program received `on_fenced`."""
-        self._unfenced.pop((session_id, epoch), None)
+        """Record that the program received `on_fenced`.
+
+        It names the last epoch, which a binding may have raised before the node noticed the loss.
+        """
+        for lost in [one for one in self._unfenced if one[0] == session_id and one[1] <= epoch]:
+            del self._unfenced[lost]
 
     def assigned(self, session_id: str, epoch: int) -> None:
         """Record that the program received `on_assigned`."""

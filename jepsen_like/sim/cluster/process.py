@@ -537,12 +537,12 @@ class Process:
     def _note_bindings(self, events: list[Event]) -> None:
         for event in events:
             if self.tracker is not None and event[KIND_AT] in BINDING_EVENTS:
-                self.tracker.news.bound(event[SESSION_AT], event[EPOCH_AT])
+                self.tracker.news.bound(event[SESSION_AT])
 
     def _note_answered_binding(self, deliver: Callable[[Answer], object], answer: Answer) -> None:
         """A binding that arrives in a snapshot has no audit event."""
         if self.tracker is not None and answer.decided and answer.reason is None:
-            self.tracker.news.bound(answer.record.session_id, answer.record.epoch)
+            self.tracker.news.bound(answer.record.session_id)
         deliver(answer)
 
     def check_fences(self) -> None:

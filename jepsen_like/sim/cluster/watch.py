@@ -271,9 +271,7 @@ class Tracker:
         self._end(session_id, end)
         if session_id not in self._owned._giving_up:
             has_expired |= interval.end <= now and interval.ends_with_ttl
-            held = self._held.get(session_id) if has_expired else None  # A binding may have raised the epoch since.
-            epoch = interval.epoch if held is None else held & EPOCH_MASK
-            self.news.turned_false(session_id, epoch, now, has_expired=has_expired)
+            self.news.turned_false(session_id, interval.epoch, now, has_expired=has_expired)
 
     def _end(self, session_id: str, end: int) -> None:
         del self._mine[session_id]
