@@ -15,7 +15,7 @@ NEXT_LEVEL = {
     f"LEVEL_MAX: Final = {LEVEL_MAX}": f"LEVEL_MAX: Final = {LEVEL_MAX + 1}",
     '"release": __version__,': '"release": __version__, "novelty": [1],',  # in the status
     "shown = {**cluster_map._asdict(),": 'shown = {"novelty": [1], **cluster_map._asdict(),',
-    "_TOP_KEYS = (*_PLAIN_TOP_KEYS,": '_TOP_KEYS = ("novelty", *_PLAIN_TOP_KEYS,',
+    "_TOP_KEYS = (*PLAIN_TOP_KEYS,": '_TOP_KEYS = ("novelty", *PLAIN_TOP_KEYS,',
 }
 NEW_FORMAT = {
     "SNAPSHOT_FORMATS = (": f"SNAPSHOT_FORMATS = ({NEXT_FORMAT}, ",
