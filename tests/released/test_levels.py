@@ -67,12 +67,13 @@ def test_a_dead_member_delays_the_rise_only_until_a_new_node_leads(tree_of, last
     with Cluster(founder) as cluster:
         earlier = begin_with(founder, cluster)
         restart_all(cluster, last_release)
-        cluster.make_leader("vpn-1")
-        cluster.freeze("vpn-1")  # It would step down without a majority, and the new node could win the election.
-        cluster.kill("vpn-3", "vpn-2")
+        cluster.kill("vpn-2")
+        with Load(cluster) as load:  # vpn-1 gets the longer log, so the new node cannot win the election.
+            load.wait_served_by("vpn-1")
+        earlier += load.acknowledged
+        cluster.kill("vpn-3")
         cluster.start(PRESENT, "vpn-2")
         cluster.wait_for("/livez", "vpn-2")
-        cluster.thaw("vpn-1")
 
         def says_why():
             return (
