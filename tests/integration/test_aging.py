@@ -66,6 +66,7 @@ MULTIPLIED = (
     "core.lease.OWN_TIMEOUT_MS",
     "core.replica.COMPARE_EVERY_MS",
     "core.replica.OWN_TIMEOUT_MS",
+    "local.START_TIMEOUT_MS",
     "node.handles.reconciler.RECONCILE_INTERVAL_S",
     "ownership.sweep.SLOT_MS",
 )
