@@ -48,10 +48,11 @@ class News:
     def fenced(self, session_id: str, epoch: int) -> None:
         """Record that the program received `on_fenced`.
 
-        It names the last epoch, which a binding may have raised before the node noticed the loss.
+        It names the last epoch, which a binding may have raised before the node noticed the loss. So it reports the
+        newest loss up to that epoch, and no earlier one.
         """
-        for lost in [one for one in self._unfenced if one[0] == session_id and one[1] <= epoch]:
-            del self._unfenced[lost]
+        if losses := [one for one in self._unfenced if one[0] == session_id and one[1] <= epoch]:
+            del self._unfenced[max(losses)]
 
     def assigned(self, session_id: str, epoch: int) -> None:
         """Record that the program received `on_assigned`."""

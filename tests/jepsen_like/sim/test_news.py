@@ -13,3 +13,12 @@ def test_a_loss_is_reported_under_its_epoch_or_a_later_one(session_id, epoch, is
     news.turned_false("s", 16, 0, has_expired=False)
     news.fenced(session_id, epoch)
     assert len(list(news.overdue(1, has_on_assigned=True))) == (0 if is_reported else 1)
+
+
+def test_one_callback_does_not_report_two_losses():
+    news = News()
+    news.turned_false("s", 16, 0, has_expired=False)
+    news.turned_true("s", 17, 1)
+    news.turned_false("s", 17, 2, has_expired=False)
+    news.fenced("s", 17)
+    assert list(news.overdue(3, has_on_assigned=True)) == ["lost s (epoch 16) at 0 without notifying its embedder"]
