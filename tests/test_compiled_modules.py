@@ -36,3 +36,10 @@ def test_the_check_detects_such_a_name() -> None:
     source = "def f():\n try:\n  g()\n except ValueError as p:\n  h(p)\n except Exception as p:\n  h(p)\n"
     assert names_of_two_exceptions(source) == ["f: p"]
     assert names_of_two_exceptions(source.replace("Exception as p", "Exception as q")) == []
+
+
+@pytest.mark.parametrize("module", MODULES)
+def test_a_compiled_module_has_no_coroutine(module: str) -> None:
+    """A compiled one passes a cancellation on in a deprecated way. Where warnings are errors, that loses it."""
+    nodes = ast.walk(ast.parse((ROOT / module.lstrip("/")).read_text()))
+    assert [node.lineno for node in nodes if isinstance(node, ast.AsyncFunctionDef | ast.YieldFrom)] == []

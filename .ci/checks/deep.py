@@ -133,7 +133,7 @@ STEPS = [
         cp -r "$kept"/compiled/{raftstore,*.so} .
         export PYTHONPATH=$out RAFTSTORE_THOROUGH=1
         raftstore --version | grep compiled
-        tests tests/{ownership,properties,protocol,audit,core,node,raft,storage} tests/system/test_bridge.py \
+        tests tests/{ownership,properties,protocol,audit,core,node,raft,storage} \
           --ignore tests/node/handles --ignore tests/node/http --ignore tests/raft/hazards
         """,
         needs=["compiled"],
