@@ -6,7 +6,6 @@ import asyncio
 import logging
 import os
 import threading
-import warnings
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -153,8 +152,7 @@ def test_a_forked_child_has_a_log_of_its_own(tmp_path: Path, handler: Gated) -> 
             log.warning("test 1")
             log.warning("test 2")
             await until(handler.is_called.is_set)
-            with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # of a fork with threads
-                pid = os.fork()
+            pid = os.fork()
             if pid == 0:
                 try:
                     os._exit(child())

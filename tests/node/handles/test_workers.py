@@ -175,7 +175,6 @@ async def test_a_worker_connects_again_after_its_node_has_restarted(tmp_path):
 
 
 @pytest.mark.real_clock
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_threads_get_the_same_handles_and_a_forked_child_gets_none(tmp_path):
     with blocking_node(config_in(tmp_path)):
 
