@@ -1,7 +1,5 @@
 """The command line, `python -m jepsen_like`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -1,7 +1,5 @@
 """The command `defects`, which lists the planted defects and requires their conviction."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

@@ -11,8 +11,6 @@ Events that no client caused become `:info`, as from a nemesis, and keep their o
 nothing, and Knossos would look for their invocation.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Mapping

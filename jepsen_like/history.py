@@ -23,8 +23,6 @@ a file next to the history. `rules/tally.py` describes the events of the process
 Writing and reading keep one line in memory at a time. A checker needs the whole history.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path

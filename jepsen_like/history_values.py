@@ -1,7 +1,5 @@
 """Converts sessions, tables and states to history values, and formats simulation times for display."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import Any

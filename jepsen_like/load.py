@@ -5,8 +5,6 @@ them are tasks on one loop outside the faulty network, so they can always reach 
 generator, so a delayed task does not change what the others do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

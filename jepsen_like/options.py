@@ -1,7 +1,5 @@
 """The options that `test` and `workers` share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

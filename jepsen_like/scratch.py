@@ -4,8 +4,6 @@ Each run holds a lock on a file in its directory. The kernel releases the lock h
 run can detect abandoned directories and remove them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import shutil

@@ -10,8 +10,6 @@ The node logs and cluster.conf are in the same directory, and so is the nodes' d
 links to the newest run.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -7,8 +7,6 @@ The remaining errors mean that a node cannot start or cannot continue. A client 
 errors in `raftstore.client`, which describe failures between the client and the node.
 """
 
-from __future__ import annotations
-
 from errno import EACCES, ELOOP, ENAMETOOLONG, ENOTDIR, ENOTSOCK, EPERM, EPROTOTYPE
 
 from raftstore.excerpts import abridged

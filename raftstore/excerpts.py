@@ -3,8 +3,6 @@
 Errors pass through `abridged` where they become text, so the code that raises one need not think about it.
 """
 
-from __future__ import annotations
-
 import re
 
 WHOLE_CHARS_MAX = 512  # A word or a quotation up to this length stays whole. That is enough for any id and most paths.

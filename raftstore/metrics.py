@@ -1,7 +1,5 @@
 """Adds the metrics of embedded nodes to a program's own Prometheus registry."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

@@ -33,8 +33,6 @@ All of this uses integers, because floating-point results may differ between lan
 the formula for people who implement it in another language, with test vectors.
 """
 
-from __future__ import annotations
-
 import re
 from collections import abc
 from collections.abc import Callable, Iterator

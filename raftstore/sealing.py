@@ -10,8 +10,6 @@ The cipher is ChaCha20-Poly1305 (RFC 8439), with the context as associated data.
 (RFC 5869), without a salt and with the purpose as `info`.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterable
 from contextlib import suppress

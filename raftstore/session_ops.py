@@ -4,8 +4,6 @@
 operation to the ownership machine: a node proposes it to the cluster, and a client sends it to a node.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable
 

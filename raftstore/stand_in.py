@@ -6,8 +6,6 @@ nodes in the cluster to have loopback addresses, which no other machine can reac
 run` or cluster.conf, and it logs a warning on every start.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Rules for the source of modules that can be compiled (docs/internals/speed.md)."""
 
-from __future__ import annotations
-
 import ast
 import tomllib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """systemd accepts the unit in raftstore/deploy/, and bash completes the commands. The alerts have their own tests."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

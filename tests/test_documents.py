@@ -1,7 +1,5 @@
 """Compares the documents with the code, so that neither changes without the other."""
 
-from __future__ import annotations
-
 import re
 import runpy
 import shlex

@@ -1,7 +1,5 @@
 """Local clusters that cannot start say why, and leave no files behind. They do not wait needlessly at shutdown."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

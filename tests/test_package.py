@@ -1,7 +1,5 @@
 """The wheel alone contains every file that raftstore needs."""
 
-from __future__ import annotations
-
 import json
 import os
 import stat

@@ -1,7 +1,5 @@
 """Checks that the code that the manual prints fits the page."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -3,8 +3,6 @@
 Learning one of them is enough to use all. Each intended difference is listed here with its reason.
 """
 
-from __future__ import annotations
-
 import inspect
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Checks that the API reference takes its signatures from the code."""
 
-from __future__ import annotations
-
 import re
 import runpy
 from pathlib import Path

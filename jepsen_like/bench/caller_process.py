@@ -3,8 +3,6 @@
 `host.py` runs inside. A process exits when its stdin is closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

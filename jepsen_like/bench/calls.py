@@ -4,8 +4,6 @@ A row combines two cases of one peer: the most callers at all nodes for the rate
 for the latency. The rows of other installations (`--beside`) follow the row of the same call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """The `bench` command: runs the parts of the benchmark, and saves and prints the results."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import os

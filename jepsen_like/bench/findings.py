@@ -1,7 +1,5 @@
 """The findings of a run, as the key `figures` of bench.json and as a table."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -8,8 +8,6 @@ measurement. Processes send each other the nonzero counts. The histograms of sev
 be added.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 BITS = 7

@@ -5,8 +5,6 @@ closed. It also counts how often Python code syncs a file in this process. `call
 jepsen_like.bench.host '{"target": "...", ...}'`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import json

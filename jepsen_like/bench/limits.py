@@ -8,8 +8,6 @@ changes from one moment to the next. A working cluster keeps the CPUs awake, so 
 idle machine could be too high, and every system would look too good against it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -5,8 +5,6 @@ own. Other failures are counted by name. If there are too many, the measurement 
 nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

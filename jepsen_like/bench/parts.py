@@ -3,8 +3,6 @@
 If a part fails, the output says why, its findings count as not measured, and the other parts continue.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

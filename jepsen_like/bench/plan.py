@@ -4,8 +4,6 @@ The systems take turns, round after round (A B A B), and each starts with an emp
 the machine affects all of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 

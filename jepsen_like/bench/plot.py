@@ -4,8 +4,6 @@ This needs matplotlib, which is not installed by default. Without it there is no
 install it.
 """
 
-from __future__ import annotations
-
 import importlib.util
 from collections.abc import Mapping, Sequence
 from pathlib import Path

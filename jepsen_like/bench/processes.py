@@ -1,7 +1,5 @@
 """Reads process resource usage from /proc and `ss`. Each function returns None if the value is unavailable."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

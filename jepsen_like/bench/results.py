@@ -5,8 +5,6 @@ shared machine say little. Rates are medians over the rounds, and latencies are 
 figure that could not be measured is None.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any

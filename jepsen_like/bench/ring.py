@@ -3,8 +3,6 @@
 A client is the id of its session, sent as one line over a Unix socket. Every system pays the same for that.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 

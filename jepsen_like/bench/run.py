@@ -3,8 +3,6 @@
 Only one system runs at a time. If one fails, the output says why, and the others continue.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass

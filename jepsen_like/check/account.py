@@ -18,8 +18,6 @@ block a client and still list it. The other witnesses therefore count only while
 a new span whenever the gate opens.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

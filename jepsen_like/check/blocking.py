@@ -1,7 +1,5 @@
 """A check driven step by step from a test. Methods block, and a background thread keeps checking between calls."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -3,8 +3,6 @@
 Every request names its version or epoch, so one that was queued at a paused node cannot undo a later one.
 """
 
-from __future__ import annotations
-
 import itertools
 
 from jepsen_like.check.gateways import Gateways

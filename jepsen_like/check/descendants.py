@@ -5,8 +5,6 @@ in which DIRECTORY_VARIABLE names their node's directory. No other process's env
 to one check. The environment alone would miss a child that clears it or overwrites it with its title, as nginx does.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -7,8 +7,6 @@ An extra `release` could clean up what a bug left in the data path, and so hide 
 most two, and only for clients that cannot have been left behind here.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """The individual faults of a check, and the simulated operator who fails over a crashed gateway without a gate."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Checks the accounts of all gateways against the guarantees, and reports the violations."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 It has no entry point, because pytest would then load it in every run and rewrite the assertions of all of raftstore.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path

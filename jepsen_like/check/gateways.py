@@ -1,7 +1,5 @@
 """The three processes of a check, behind loopback proxies, and the cleanup of everything they started."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Suggests the most likely cause of a finding. A hint is a guess, and no verdict depends on it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from jepsen_like.check.account import Account, ClientStep, Lingering

@@ -1,7 +1,5 @@
 """The hook in a node's process. It journals the program's calls, and stands in for the VPN when a client logs in."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 

@@ -15,8 +15,6 @@ processes of a machine share. Each note has its kind in `f` and its time in `at`
     failed, gave-up               The process exits because its gateway could not start or has stopped: `text`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -4,8 +4,6 @@ A thread pings the loop, and samples its stack until it responds. It counts samp
 is paused or starved as a whole is not reported as blocked.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

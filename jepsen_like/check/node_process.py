@@ -3,8 +3,6 @@
 `python -m jepsen_like.check.node_process ORDER` runs until SIGTERM. `gateways.py` writes the order, which is JSON.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

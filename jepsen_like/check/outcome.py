@@ -1,7 +1,5 @@
 """Formats the result of a check as text."""
 
-from __future__ import annotations
-
 import textwrap
 from collections import Counter
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ It counts polls rather than seconds, and only while every node holds its lease a
 busy machine therefore gets more time, and at worst there is no verdict.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Polls the user's probe from the check's own process, so that it also sees what a dead gateway left behind."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import threading

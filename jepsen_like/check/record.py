@@ -1,7 +1,5 @@
 """Writes the files of a check in the same format as other runs, so that the same report can show it."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """One check from start to verdict: three gateways, their clients, the faults, and the monitor."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -4,8 +4,6 @@ Every kind of fault occurs once before any repeats, so a short run covers them a
 serving a client. The seed does not control process timing, so two runs are similar but not identical.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -1,10 +1,9 @@
 """The code under test: a gateway or a hook, with the user's probe and the entries of the clients."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import shutil
+from annotationlib import Format
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -107,7 +106,7 @@ def _check_maker(maker: Callable[..., Any], name: str) -> None:
 def _check_arguments(function: Callable[..., Any], name: str, *arguments: str, advice: str = "") -> None:
     """Raise WrongName unless the function can be called with these arguments."""
     try:
-        inspect.signature(function).bind(*arguments)
+        inspect.signature(function, annotation_format=Format.STRING).bind(*arguments)
     except TypeError as problem:
         raise WrongName(f"{name} is called with ({', '.join(arguments)}), but: {problem}{advice}") from None
     except ValueError:

@@ -1,7 +1,5 @@
 """Loads the classes and functions that a user names, and formats their errors without this project's frames."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import importlib.util

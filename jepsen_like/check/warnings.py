@@ -1,7 +1,5 @@
 """Problems that violate no guarantee but would still disrupt clients. Warnings never affect the verdict."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

@@ -12,8 +12,6 @@ act on their own (they undo late commits, drain and sweep), but that never looks
 Nodes may report an op's outcome later (`outcome` events), and those reports must be correct too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 

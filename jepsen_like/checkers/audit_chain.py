@@ -5,8 +5,6 @@ the trail must follow from the events before it, and so must the head in the nod
 with the same number must be the same event.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import groupby
 from typing import Any

@@ -4,8 +4,6 @@ These are statistics, not a guarantee, because safety comes before availability.
 sets `recovery_max_ms`. Then an op must succeed within that time after a fault was healed, unless no op was invoked.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise

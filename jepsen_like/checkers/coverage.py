@@ -1,7 +1,5 @@
 """What did a run cover? A pass means little if hardly anything happened in the run."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any

@@ -15,8 +15,6 @@ precedes the second one's. These are errors:
     a node acted under an epoch after a higher epoch had begun, so an owner kept acting after its successor took over
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 

@@ -24,8 +24,6 @@ These are errors across eras, because an old token could be valid again, or a cl
     a change that was acknowledged before the backup started but is missing from the backup
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import takewhile
 from typing import Any, NamedTuple

@@ -28,8 +28,6 @@ graceful stop, a restart or an upgrade, and the audit trail shows that.
 An operator or a TTL may end a session at any time, because that gives it no new owner. Its next life has to wait.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence

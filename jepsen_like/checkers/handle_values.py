@@ -11,8 +11,6 @@ writes one, and the `expected` value if it writes or has `if_unchanged`.
 The audit trail names the lives, because a fault of the simulator corrupts `created_at_ms`.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace

@@ -3,8 +3,6 @@
 An observer polls every node for its role and term, and records each change in the history (`role`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

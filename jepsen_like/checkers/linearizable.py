@@ -10,8 +10,6 @@ immediately and tries no alternative, because a read changes nothing. The model'
 all answered ops in progress show a later version. If the search exhausts its budget, the verdict is "unknown".
 """
 
-from __future__ import annotations
-
 import time
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -15,8 +15,6 @@ Besides the events that `handles.py` and `host_rules.py` explain, the simulator 
 Each exemption quotes the manual.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 

@@ -13,8 +13,6 @@ each entry in which the owner (`node`) of a live "terminate" session (`key`) is 
 same fields. It explains the end of a session in the recovered trail, but says nothing about the lost cluster's answers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 

@@ -34,8 +34,6 @@ Some changes happen without a request, for instance when a session's TTL expires
 assume them at any time. A wrong guess is detected, because each one increments the version, which the responses show.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 

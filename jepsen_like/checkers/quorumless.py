@@ -14,8 +14,6 @@ response may be in flight for `answer_delay_max_ms`. A response to a request fro
 for longer, so it is not checked.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from typing import Any

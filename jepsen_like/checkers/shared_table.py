@@ -7,8 +7,6 @@ and with each node's final state. An indeterminate change counts if it is needed
 The simulator's operators give each client an address that was free in the table that they had read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 

@@ -13,8 +13,6 @@ The chain begins with 32 zero bytes. Each next head is the SHA-256 of the head b
 8 bytes, and the entry's events as msgpack.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple

@@ -15,8 +15,6 @@ the node answered "yes". A run therefore enables this check with test["callers_i
 outcome counts as a reason until `give_up_delay_ms` after its caller learns that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 

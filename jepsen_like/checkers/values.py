@@ -19,8 +19,6 @@ The check cannot see a wrong value that nobody reads. After a restore, a life ma
 the lost cluster.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass

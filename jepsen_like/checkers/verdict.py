@@ -8,8 +8,6 @@ Finding no error means little unless there was something to compare. So a checke
 kind, and `Comparisons.verdict` says "not checked" if it made none.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace

@@ -8,8 +8,6 @@ checker validates each source separately. It also compares them, because all mus
 version of a session. This finds changes that were acknowledged and then lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 

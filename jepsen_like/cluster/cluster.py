@@ -4,8 +4,6 @@
 nodes lack a majority. `faulty.py` adds what only nemeses need.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gzip

@@ -8,8 +8,6 @@ The mounts are in a mount namespace of this process and its children, so they va
 This needs root on the machine, because root in a user namespace may not mount file systems from files.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import os

@@ -6,8 +6,6 @@ number, the node and the epoch of the session. The epoch is the fencing token th
 `python -m jepsen_like.cluster.gateway CONFIG NODE HOST PORT` runs until SIGTERM.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

@@ -4,8 +4,6 @@
 of directed pairs of nodes. Each new cut replaces the previous one entirely.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -1,7 +1,5 @@
 """Another installation of raftstore, such as an earlier release, to compare against in a benchmark."""
 
-from __future__ import annotations
-
 import subprocess
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Nodes of `raftstore run` on loopback: those beside which `workers` runs its workers, and sticky ones."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

@@ -5,8 +5,6 @@ are static, so that a cut drops packets and has no other effect. A second networ
 UDP.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import socket

@@ -6,8 +6,6 @@ That release is hypothetical. `jepsen_like/sim/releases.py` describes how it dif
 with the current release.
 """
 
-from __future__ import annotations
-
 import runpy
 import sys
 

@@ -4,8 +4,6 @@ A program writes its configuration, and provides the commands that start its pro
 where they run.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

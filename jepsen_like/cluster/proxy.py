@@ -6,8 +6,6 @@ can add delay, but it cannot lose, duplicate or reorder packets, because it sees
 from them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

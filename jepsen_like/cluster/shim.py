@@ -4,8 +4,6 @@ A page of shared memory tells the shim what to do. Each node has its own page. T
 node, so a fault persists across restarts.
 """
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

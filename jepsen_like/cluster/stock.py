@@ -8,8 +8,6 @@ Each node is a process. It takes operations as JSON lines on a Unix socket, and 
 Run it as `python -m jepsen_like.cluster.stock '{"node": "n1", "nodes": {"n1": {...}}, "dir": "..."}'`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """Runs a cluster of stock.py processes, and sends operations to them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

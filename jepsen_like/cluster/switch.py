@@ -5,8 +5,6 @@ node has one port and a MAC address that is known from the start, so the switch 
 broadcasts go to all nodes. It is a process of its own (switch_process.py), in its own network namespace.
 """
 
-from __future__ import annotations
-
 import heapq
 import json
 import random

@@ -1,7 +1,5 @@
 """Starts the packet switch as a process in its own network namespace, and sends it commands."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

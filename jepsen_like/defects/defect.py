@@ -1,7 +1,5 @@
 """What a defect of real nodes is."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from jepsen_like.rules.rule import Rule

@@ -4,8 +4,6 @@
 in a build that has this defect.
 """
 
-from __future__ import annotations
-
 import runpy
 import sys
 

@@ -1,7 +1,5 @@
 """The defects that `test` convicts: at least one for each rule of the store."""
 
-from __future__ import annotations
-
 from jepsen_like.defects.defect import Defect, of_the_simulator
 from jepsen_like.defects.handles import DETACH_FAILS
 from jepsen_like.rules import store as rules

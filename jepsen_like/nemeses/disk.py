@@ -6,8 +6,6 @@ disk, and the history records that. Only one disk at a time is damaged or wiped,
 data that a majority has on disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

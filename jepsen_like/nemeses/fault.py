@@ -5,8 +5,6 @@ knows, such as the leader, is filled in when the fault starts. `stop` must undo 
 in part. `heal` may be called at any time, and must undo all faults of the family.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Kills and pauses processes, cuts the power and changes clocks. Also restarts nodes and moves leadership."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -1,7 +1,5 @@
 """Changes the membership and the timing of a running cluster, as an operator would."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Network faults: partitions between directed pairs of nodes, and delayed, duplicated or dropped packets."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Collection, Sequence
 

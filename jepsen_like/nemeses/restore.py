@@ -8,8 +8,6 @@ others, and then acts for its sessions until its lease expires. Later it comes b
 After that it gets an empty disk, and joins the new cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ at the same time. Every family occurs once before any repeats, so that a short r
 history records every start and stop twice: when it was ordered, and when it had taken effect.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Mapping, Sequence

@@ -7,8 +7,6 @@ not rise then, even if an operator asks for it. Once it has risen, a rollback is
 starts one node with the old release, and that node must not serve.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """What a scene is, and how it is played, repeated and recorded. `jepsen_like/rules/tally.py` reads the record."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence

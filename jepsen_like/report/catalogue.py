@@ -1,7 +1,5 @@
 """The page that lists all runs of a store, newest first, each with its verdict if there is one."""
 
-from __future__ import annotations
-
 import json
 from datetime import datetime
 from html import escape

@@ -1,7 +1,5 @@
 """The display text for what results.json stores under fixed keys: the checkers' statistics and kinds of error."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -3,8 +3,6 @@
 Each error has a link to the moment it refers to, on the page of `ownership_page.py`.
 """
 
-from __future__ import annotations
-
 import html
 import json
 from collections.abc import Iterable, Mapping

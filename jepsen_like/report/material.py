@@ -4,8 +4,6 @@ A report is needed most when something went wrong, so nothing in this module rai
 to `missing` and keeps what it has read so far. Checkers are stricter: they reject such a history.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Mapping, Sequence

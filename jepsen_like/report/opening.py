@@ -1,7 +1,5 @@
 """Reads the steps of a run's opening, so that the report can draw them like the calls of its load."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 

@@ -3,8 +3,6 @@
 The page loads nothing else, so it still works when copied or shared.
 """
 
-from __future__ import annotations
-
 import html
 import json
 import re

@@ -1,7 +1,5 @@
 """Writes the report of a run into its directory: plots, ownership.html and index.html."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

@@ -3,8 +3,6 @@
 Checkers write readable sentences. Each one names the events it is based on, such as "events 12 to 15".
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple

@@ -5,8 +5,6 @@ there are no plots, and the report says how to install it. The figures do not us
 no display.
 """
 
-from __future__ import annotations
-
 import importlib.util
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path

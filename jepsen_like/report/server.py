@@ -4,8 +4,6 @@ It never serves a file outside the store, regardless of the path or of symlinks.
 too, and so does the data of a run's cluster, because that holds keys and certificates.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

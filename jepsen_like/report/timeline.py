@@ -15,8 +15,6 @@ The sessions of the opening come last, unless they have anomalies.
 Times are microseconds since the run began. The constants below bound all sizes, and `notes` says what was left out.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice

@@ -1,7 +1,5 @@
 """The rules that `workers` tries: those of hosts and their handles, and of the settings of `[sessions]`."""
 
-from __future__ import annotations
-
 from jepsen_like.rules.rule import Finding, Rule
 
 HANDLE_RULES: list[Rule] = []

@@ -1,7 +1,5 @@
 """What a rule is."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

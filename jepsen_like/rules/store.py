@@ -1,7 +1,5 @@
 """The rules that `test` tries, in the order of its table, and the rule that each checker's errors break."""
 
-from __future__ import annotations
-
 from jepsen_like.checkers import (
     acknowledged,
     audit_chain,

@@ -11,8 +11,6 @@ Only the opening can show that a rule held, because only it knows that the rule 
 random faults can break a rule too.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Literal, NamedTuple

@@ -1,7 +1,5 @@
 """The `jepsen_like sim` and `jepsen_like mutants` commands."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

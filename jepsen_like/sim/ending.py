@@ -8,8 +8,6 @@ The newest map defines the cluster. Removed nodes come back with their existing 
 anything or disrupt the others. If the cluster was restored, members that still have their old disks get empty ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

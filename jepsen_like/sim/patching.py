@@ -1,10 +1,9 @@
 """Helpers that plant a defect in the code under test and remove it again."""
 
-from __future__ import annotations
-
 import builtins
 import dis
 import linecache
+from annotationlib import Format
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from inspect import Parameter, getsource, getsourcelines, isfunction, signature
@@ -46,10 +45,10 @@ def patched(owner: Any, name: str, value: Any) -> Iterator[None]:
 def _check_arguments(before: Any, value: Any) -> None:
     """Raise TypeError if `value` rejects the arguments of `before`: the defect would be found for the wrong reason."""
     if isfunction(before) and isfunction(value):
-        parameters = signature(before).parameters.values()
+        parameters = signature(before, annotation_format=Format.STRING).parameters.values()
         by_name = {one.name: None for one in parameters if one.kind is Parameter.KEYWORD_ONLY}
         in_order = [one for one in parameters if one.kind is Parameter.POSITIONAL_OR_KEYWORD]
-        signature(value).bind(*in_order, **by_name)
+        signature(value, annotation_format=Format.STRING).bind(*in_order, **by_name)
 
 
 @contextmanager

@@ -5,8 +5,6 @@ exceed their bounds, diverging logs, and a cluster that does not recover. Afterw
 history, with no knowledge of the code.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import multiprocessing

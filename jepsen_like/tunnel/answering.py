@@ -5,8 +5,6 @@ initiations. The *active* ones also connect on their own, and ping the inside ho
 answers.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

@@ -1,7 +1,5 @@
 """A load balancer: the router spreads flows by ECMP over the gateways that pass its health checks."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import threading

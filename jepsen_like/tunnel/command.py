@@ -1,7 +1,5 @@
 """The `tunnel` command."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

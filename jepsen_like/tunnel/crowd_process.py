@@ -7,8 +7,6 @@ The clients share CPUs with the gateways, so each reuses its static key as its e
 three X25519 operations per response. A gateway cannot detect this, and still does all of its work.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

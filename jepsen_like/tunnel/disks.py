@@ -1,7 +1,5 @@
 """Stalls the disks of all gateways, using the same shim as the tests with real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from pathlib import Path

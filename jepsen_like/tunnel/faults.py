@@ -1,7 +1,5 @@
 """The faults that can hit a gateway, and how to heal them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import subprocess

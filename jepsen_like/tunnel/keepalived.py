@@ -5,8 +5,6 @@ and the next hop for traffic from the inside host to clients. When that gateway 
 another one. No gateway initiates a handshake, so the client must notice on its own.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

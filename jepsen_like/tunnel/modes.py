@@ -1,7 +1,5 @@
 """A site for each mode of the gateways, with the network that the mode is for."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 from collections.abc import Mapping

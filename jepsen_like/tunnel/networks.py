@@ -6,8 +6,6 @@ Everything has IPv4 and IPv6. The gateways and the inside host have the same add
 `raftstore.testing.network`.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 
 from jepsen_like.tunnel.user import NAT

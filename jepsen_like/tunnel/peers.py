@@ -3,8 +3,6 @@
 A process per poll would take milliseconds, in which two gateways could carry a client unseen.
 """
 
-from __future__ import annotations
-
 import base64
 import os
 import socket

@@ -1,7 +1,5 @@
 """Plots the tunnel's downtime, with one row per fault and one dot per trial."""
 
-from __future__ import annotations
-
 import importlib.util
 from collections.abc import Sequence
 from pathlib import Path

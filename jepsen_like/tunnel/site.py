@@ -1,7 +1,5 @@
 """Three gateways in one of the modes, and the cluster operations that the laboratory needs."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Set
 from dataclasses import dataclass

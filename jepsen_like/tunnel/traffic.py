@@ -1,7 +1,5 @@
 """What the clients send through their tunnels, and what they see of a fault."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

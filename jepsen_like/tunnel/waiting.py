@@ -1,7 +1,5 @@
 """Waits for conditions that a cluster of gateways must eventually reach."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from raftstore.errors import RaftstoreError

@@ -1,7 +1,5 @@
 """Monitors which gateways carry which clients, and checks whether two ever carried one client at the same time."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 import time

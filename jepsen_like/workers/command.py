@@ -1,7 +1,5 @@
 """The command `workers`, and what it prints."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """Judges a run from its history, whose events `program.py` explains."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ A handle never becomes live again. One that was live at its first check is there
 successful one. A worker can be paused around a check, so only the part between the two counts as certain.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The processes of three nodes and their workers, and the faults that hit them."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -19,8 +19,6 @@ name in `handle`, its `version`, and whether it `is_live` at the time in `seen`.
 was `live_at`, or None.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

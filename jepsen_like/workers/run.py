@@ -1,7 +1,5 @@
 """One run: the opening, and then the random faults. They share no cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """Which workers a run has, and which faults hit them in what order."""
 
-from __future__ import annotations
-
 import random
 from typing import NamedTuple
 

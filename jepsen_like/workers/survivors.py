@@ -5,8 +5,6 @@ worker had seen before the call began. Its return is journaled afterwards, and a
 check. So a pause can hide a survivor, but cannot invent one.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 

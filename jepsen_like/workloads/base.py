@@ -4,8 +4,6 @@ Workers share the last known states, as clients of one application would through
 operations name a version that is right or nearly right, and the races are real.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

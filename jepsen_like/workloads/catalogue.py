@@ -1,7 +1,5 @@
 """All workloads by name."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from jepsen_like.workloads.base import Workload

@@ -3,8 +3,6 @@
 The outcome is "ok" if the operation happened, "fail" if it definitely did not, and "info" if that is unknown.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Describes the client address that an event records. The field is defined in `ownership/addresses.py`."""
 
-from __future__ import annotations
-
 import json
 import re
 

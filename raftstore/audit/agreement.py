@@ -5,8 +5,6 @@ compared only where they overlap. Lagging behind does not count as a difference,
 agreement.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import combinations
 from typing import NamedTuple

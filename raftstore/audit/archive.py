@@ -1,7 +1,5 @@
 """Moves a node's closed audit files into another directory, where no node deletes them. The node may be running."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Neither proves anything, so both fail verification. But the first calls for a ne
 investigation.
 """
 
-from __future__ import annotations
-
 import codecs
 from pathlib import Path
 

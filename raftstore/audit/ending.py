@@ -1,7 +1,5 @@
 """Finds where the last complete batch of an audit file ends, and classifies what follows it. Never writes."""
 
-from __future__ import annotations
-
 import os
 import re
 from enum import Enum, auto

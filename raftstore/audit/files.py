@@ -18,8 +18,6 @@ Queueing, retries and reporting are up to the trail. Only one thread at a time m
 unless a docstring says otherwise.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

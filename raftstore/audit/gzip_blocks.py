@@ -7,8 +7,6 @@ needs. A gzip file without these fields counts as one block.
 The format is gzip because every Python has it. Some are built without zstd.
 """
 
-from __future__ import annotations
-
 import errno
 import gzip
 import io

@@ -3,8 +3,6 @@
 Anyone with a node's key can sign a false head, but cannot change one that is already stored.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence

@@ -5,8 +5,6 @@ deleted. So the loss outlasts a restart, the verifier sees it, and nobody mistak
 operator ends it by putting the content back, or by deleting the empty file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import closing, suppress
 from pathlib import Path

@@ -5,8 +5,6 @@ last few lines of a large file, so its position is found by binary search. Nothi
 verifier's job.
 """
 
-from __future__ import annotations
-
 import io
 import os
 from bisect import bisect_left, bisect_right

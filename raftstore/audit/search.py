@@ -5,8 +5,6 @@ it, so it takes less than a second on a trail of a million events. The search ve
 whether the verifier confirms an answer. `events_since` reads in the other direction, and streams its results.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice

@@ -1,7 +1,5 @@
 """`raftstore audit` shows the trail of ownership changes, and verifies that it is complete and consistent."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """`raftstore audit owner` reports who owned a session at a given time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path

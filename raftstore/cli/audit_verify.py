@@ -1,7 +1,5 @@
 """`raftstore audit verify` and `head` prove that the trail is complete, unmodified and identical on all nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`raftstore config` checks cluster.conf and the certificates, and shows and changes the shared settings."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from dataclasses import replace

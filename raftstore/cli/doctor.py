@@ -1,7 +1,5 @@
 """`raftstore doctor` prints the results of `raftstore.doctor` for this machine."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ Otherwise `wireguard add guest --expires "$UNTIL"` could grant access forever. T
 before click converts it, so it covers parameters of every type, except a `MayBeEmpty`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -1,7 +1,5 @@
 """`raftstore example` prints the files that operators and developers copy."""
 
-from __future__ import annotations
-
 import click
 
 from raftstore import deploy

@@ -10,8 +10,6 @@ If the reader of stdout leaves early, as `head` does, the command exits silently
 something, such as a private key or a backup, raises a Failure instead.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress

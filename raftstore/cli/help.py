@@ -1,7 +1,5 @@
 """Lists a group's commands by task, where click would list them alphabetically."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

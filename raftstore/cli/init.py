@@ -1,7 +1,5 @@
 """`raftstore init` writes the configuration, the private CA and the certificates of a new cluster."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from ipaddress import ip_interface
 from pathlib import Path

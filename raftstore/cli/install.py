@@ -1,7 +1,5 @@
 """`raftstore bundle` writes one file for each machine, on which `install`, `unpack` and `uninstall` run."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Commands that act on a whole node: `raftstore drain`, `undrain`, `failover`, `leader` and `outcome`."""
 
-from __future__ import annotations
-
 import asyncio
 
 import click

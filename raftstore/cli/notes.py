@@ -1,7 +1,5 @@
 """What a reader needs to know besides a command's rows. It goes to stderr, because programs read stdout."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator
 

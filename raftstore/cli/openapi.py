@@ -1,7 +1,5 @@
 """`raftstore openapi` prints the description of the HTTP API, without needing a running node."""
 
-from __future__ import annotations
-
 import json
 
 import click

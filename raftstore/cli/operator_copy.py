@@ -3,8 +3,6 @@
 That copy is needed only when the first is lost, so no one would notice in time that it is stale.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Prints results: as a table that fits the terminal, as a full-width table for a pipe, or as JSON."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterable, Iterator, Sequence

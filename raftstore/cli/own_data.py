@@ -1,7 +1,5 @@
 """Points commands that work on a node's data directory at the node installed on this machine."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -5,8 +5,6 @@ certificate, and without --manage it only reads. Anyone who has the URL, with it
 command runs.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Prints a list page by page, as a table or as JSON, without keeping the earlier pages."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import click

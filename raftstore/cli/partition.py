@@ -1,7 +1,5 @@
 """`raftstore partition` cuts a node off from its peers, so that you can watch how the cluster handles that."""
 
-from __future__ import annotations
-
 import click
 
 from raftstore.cli.output import show

@@ -1,7 +1,5 @@
 """Path arguments, and where commands look for cluster.conf by default."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Keeps secrets out of files that other users can read. A shell creates the file of `>` with the usual umask."""
 
-from __future__ import annotations
-
 import io
 import os
 import stat

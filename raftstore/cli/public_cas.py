@@ -4,8 +4,6 @@ aiohttp parses their file twice when it is imported, and that is a third of a sh
 command line may prevent it, because a program that uses the library may need aiohttp's default TLS context.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

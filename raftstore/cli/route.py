@@ -1,7 +1,5 @@
 """`raftstore route` shows which node a session id names, or where a new session should start."""
 
-from __future__ import annotations
-
 import asyncio
 
 import click

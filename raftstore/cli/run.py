@@ -1,7 +1,5 @@
 """`raftstore run` works out which node and gateway to run, and hands them to `raftstore.service`."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable

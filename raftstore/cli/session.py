@@ -1,7 +1,5 @@
 """`raftstore session`: one command for each session operation, and commands that inspect sessions."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections.abc import Awaitable, Callable

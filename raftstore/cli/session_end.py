@@ -1,7 +1,5 @@
 """`raftstore session end`: ends sessions, and waits until nobody serves them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """`raftstore session list` prints each page as it arrives, so its memory does not grow with the number of sessions."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`raftstore status` queries all nodes concurrently and shows a row for each, even if it does not answer."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -1,7 +1,5 @@
 """Options that several commands share, and the cluster that they select."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import sys

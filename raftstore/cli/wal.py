@@ -1,7 +1,5 @@
 """`raftstore wal` shows and checks the contents of a node's data directory, without changing or locking it."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from pathlib import Path

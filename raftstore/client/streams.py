@@ -1,7 +1,5 @@
 """Reads a streamed answer. It may take any time in total, but the node must not be silent for long."""
 
-from __future__ import annotations
-
 import asyncio
 
 import aiohttp

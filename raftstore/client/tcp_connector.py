@@ -1,7 +1,5 @@
 """Connects the client to a TCP port: finds the node's addresses, and checks who answers there."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import socket

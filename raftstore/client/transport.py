@@ -3,8 +3,6 @@
 It sends each request once. If that fails, the error says whether the request may have reached the node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

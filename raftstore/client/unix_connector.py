@@ -1,7 +1,5 @@
 """Connects the client to a Unix socket, however long its path is."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import aiohttp

@@ -1,7 +1,5 @@
 """Checks a caller's arguments, and turns them into the parts of a request. `reading.py` handles the response."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 

@@ -3,8 +3,6 @@
 Nothing here resolves a name or opens a socket. An invalid address raises ValueError with the reason.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from ipaddress import IPv4Address, IPv6Address, ip_address

@@ -3,8 +3,6 @@
 `raftstore init` refuses them. Earlier releases accepted them, so an existing cluster.conf only gets a warning.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from ipaddress import ip_address, ip_network
 from typing import TYPE_CHECKING, NamedTuple

@@ -1,7 +1,5 @@
 """`ClusterConfig`: the whole content of a `cluster.conf`, and what can be computed from it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from functools import cached_property

@@ -1,7 +1,5 @@
 """`ConfigFile`: a `cluster.conf` as an editor has saved it, with its values and their line numbers."""
 
-from __future__ import annotations
-
 import json
 import re
 import tomllib

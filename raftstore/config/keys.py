@@ -1,7 +1,5 @@
 """Checks single keys and tables of a `cluster.conf`. Each message names the file, the line and the key."""
 
-from __future__ import annotations
-
 import difflib
 import os
 from collections.abc import Callable, Mapping

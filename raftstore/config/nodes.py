@@ -1,7 +1,5 @@
 """Validates the [[node]] tables of a `cluster.conf`, fills in their defaults, and makes their paths absolute."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Mapping

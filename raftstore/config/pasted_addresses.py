@@ -5,8 +5,6 @@ resolver can find, or what a resolver would misread, while the user can still co
 to write.
 """
 
-from __future__ import annotations
-
 import re
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 

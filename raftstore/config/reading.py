@@ -5,8 +5,6 @@ The message has the form "FILE: line N: KEY: problem. What to do." `tables.py` s
 election". `nodes.py` and `wireguard.py` do that for their tables.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import replace

@@ -14,8 +14,6 @@ short lease. Without a short lease, a node survives a pause of almost two thirds
 of almost half.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

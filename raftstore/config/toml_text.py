@@ -4,8 +4,6 @@ Outside quotes and comments, this undoes what a web page or a word processor doe
 invalid TOML, so a valid file keeps its meaning.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

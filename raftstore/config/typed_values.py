@@ -3,8 +3,6 @@
 `pasted_addresses.py` reads hosts, endpoints and networks. `raftstore.system` has the readers of times and durations.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Validates the [wireguard] table of a `cluster.conf`, and normalizes its addresses."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import replace

@@ -21,8 +21,6 @@ node. This cannot create a second owner: a node has one directory at a time, and
 seats to agree with it after the entry at which they differed.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Set
 from typing import TYPE_CHECKING, NamedTuple

@@ -4,8 +4,6 @@
 The logged lease is at least twice the longest election timeout, so it needs no rule of its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import ceil
 

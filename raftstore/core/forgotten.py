@@ -13,8 +13,6 @@ might send a snapshot, in which the contradiction no longer shows. The node also
 status` can no longer ask it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

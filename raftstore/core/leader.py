@@ -23,8 +23,6 @@ it proposes a sweep even if no session is due. That entry carries its timestamp 
 the loss.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from raftstore.core.lease import OWN_TIMEOUT_MS, AnyCore

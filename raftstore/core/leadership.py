@@ -28,8 +28,6 @@ These rules only start ordinary leadership transfers, and Raft is safe under any
 lease, so they cannot create two owners.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from typing import TYPE_CHECKING

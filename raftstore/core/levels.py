@@ -14,8 +14,6 @@ such a member is elected while only the former leader has the rise in its log, t
 rejoins once the member is upgraded, or another node leads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 

@@ -11,8 +11,6 @@ With an in-memory short lease (short_lease.py), the logged lease is long and onl
 renewed in such rounds too, four times per lease duration.
 """
 
-from __future__ import annotations
-
 RESERVE_MS = 800  # what remains of a 1,200 ms lease after a third of it has passed
 RENEWAL_INTERVAL_MIN_MS = 100
 HEARTBEATS_PER_LEASE = 5

@@ -55,8 +55,6 @@ Nothing here waits for a disk or a leader. The event loop sends the heartbeats, 
 docs/internals/model/Pulses.tla checks these rules.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple

@@ -1,7 +1,5 @@
 """The timer that wakes the core, and the Raft timing that follows from the settings."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """The files that people copy, such as the systemd unit and the recipes. `raftstore example` prints them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 UNIT = "raftstore@.service"

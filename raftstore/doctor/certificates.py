@@ -1,7 +1,5 @@
 """Checks the certificate of a node, its key, and the certificate authority."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Checks that the clients' ranges and the tunnel addresses are unused, which cluster.conf alone does not show."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from ipaddress import IPv4Address, IPv4Network, ip_address, ip_network
 from itertools import chain, islice

@@ -1,7 +1,5 @@
 """Checks the clock. Ownership does not depend on the time of day, but certificates and WireGuard handshakes do."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Checks that the conntrack table has room, on a machine whose rules depend on it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from raftstore.config import ClusterConfig, NodeConfig

@@ -1,7 +1,5 @@
 """Checks the directories of a node: their file system, free space and permissions, and whose data they hold."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -1,7 +1,5 @@
 """Finds out which nodes belong on this machine and which checks they need, and runs them within a time limit."""
 
-from __future__ import annotations
-
 import os
 import socket
 import time

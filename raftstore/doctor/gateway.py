@@ -1,7 +1,5 @@
 """Checks the network of a gateway. A gateway uses the same findings to decide whether to start or to warn."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Resolves the host names in cluster.conf, and checks that they point to the right machines."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Runs jobs concurrently until a deadline, because a name server, a disk or a command may hang indefinitely."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, wait

@@ -1,7 +1,5 @@
 """Checks a gateway's system requirements: programs, the kernel's WireGuard, and eBPF for the gate."""
 
-from __future__ import annotations
-
 import os
 import platform
 import secrets

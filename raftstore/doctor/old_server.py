@@ -4,8 +4,6 @@ By then the server has stopped, and the virtual IP has been removed from its int
 that point would leave the clients disconnected while the operator looks for it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Checks that the user who runs a node can use all its files, which a command under `sudo` or a copy may have taken."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import pwd

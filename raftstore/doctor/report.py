@@ -1,7 +1,5 @@
 """What an examination returns."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass
 from enum import StrEnum
 from typing import Any

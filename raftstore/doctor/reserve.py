@@ -1,7 +1,5 @@
 """Checks that a running gateway has the CPU priority and the OOM score that the systemd unit gives it."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

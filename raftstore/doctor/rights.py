@@ -1,7 +1,5 @@
 """Checks the privileges that root normally has, but may lack in a container or another sandbox."""
 
-from __future__ import annotations
-
 import enum
 import os
 from collections.abc import Collection, Iterator

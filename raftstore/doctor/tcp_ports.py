@@ -5,8 +5,6 @@ the hello, so it never replaces a real connection, and the other side logs nothi
 never binds a port to see whether that is free, because a node might start at that moment.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl

@@ -6,8 +6,6 @@ again, because the next start will. An objection moves no client and stops nothi
 The checks of the network start programs and read all routes. So a round repeats them only if something has changed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Sequence

@@ -9,8 +9,6 @@ The name of a pin is `raftstore-GATE-_USE_DEVICE_HOOK`, with the use in hexadeci
 All functions work in the network namespace of the calling thread.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

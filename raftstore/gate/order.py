@@ -5,8 +5,6 @@ only with other `bpf` filters. Of those, the newest runs first. Another node's g
 drops a packet or passes it to the next program.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Container, Iterator

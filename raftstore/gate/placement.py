@@ -7,8 +7,6 @@ matters. The filters are attached there too, because they still gate a device on
 and it takes little code. pyroute2 would be an extra dependency that sends the same requests.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -1,7 +1,5 @@
 """The base class for gateways with a custom data path, and the adapter through which the engine uses it."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from typing import ClassVar, Self

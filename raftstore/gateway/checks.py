@@ -1,7 +1,5 @@
 """The types shared by all of a gateway's health checks, and the faults that they find."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import NamedTuple

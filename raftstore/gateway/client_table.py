@@ -10,8 +10,6 @@ without a gate reports when it has released all changed or removed clients, and 
 (`all_have_released`). They keep waiting even if it is removed from the cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from hashlib import blake2b
 from itertools import chain

@@ -4,8 +4,6 @@ A user's subclass of `Gateway` implements the first part, and `api.py` adapts it
 derive from `DataPath` as well, and so can override the second part. That part may change between releases.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping, Sequence

@@ -54,8 +54,6 @@ third-party program could just as well jump ahead after the crash.
 soon as it runs first again. Only then does the report say that there is a gate.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

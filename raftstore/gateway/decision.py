@@ -1,7 +1,5 @@
 """Decides what a `Gateway` does next for one client. These are pure functions."""
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import NamedTuple
 

@@ -22,8 +22,6 @@ waiting for a reply.
 client, another fault clears that would explain the silence, or the next gateway sees the same silence.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from itertools import islice
 

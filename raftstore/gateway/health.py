@@ -14,8 +14,6 @@ nothing about forwarding or the internal network. So it overrides only a failed 
 that are already here. `evidence.py` describes what else real clients reveal.
 """
 
-from __future__ import annotations
-
 import logging
 from abc import ABC, abstractmethod
 from functools import partial

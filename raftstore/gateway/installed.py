@@ -5,8 +5,6 @@ calls hold the session's lock, and `carry` starts only while `owns()` is true. A
 `adopt` instead, and `standby.py` explains why that is safe.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterable, Mapping

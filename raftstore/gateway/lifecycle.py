@@ -14,8 +14,6 @@ reopens only for a lease for which all lost clients have been removed (`deadline
 clients that remain in the data path, so any other kind of gateway has to stop instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -23,8 +23,6 @@ belong to this node and the table has not changed. In that case the clients are 
 another gateway's clients.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Operations on individual sessions that both kinds of gateway share: reading, locking and passing on."""
 
-from __future__ import annotations
-
 import asyncio
 from weakref import WeakValueDictionary
 

@@ -38,8 +38,6 @@ The closed gate passes probes until the end of the lease. raftstore/wireguard/ke
 can use that passage.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Collection, Iterable, Mapping

@@ -1,7 +1,5 @@
 """A data path's measurements of whether its clients get replies."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Collection
 from typing import NamedTuple

@@ -16,8 +16,6 @@ one hangs, only the deadline stops it here.
 expired. It sends that one packet late. The receiver can reject it by its epoch.
 """
 
-from __future__ import annotations
-
 from raftstore.gate import Gate, GateError
 from raftstore.node.gateway_api import Node, check_node
 from raftstore.system.bpf import NO_MAP

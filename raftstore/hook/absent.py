@@ -14,8 +14,6 @@ are detached at a time, and their releases follow as soon as another list has sh
 session that is not released then is attached again, and so does not expire.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from raftstore.gateway.sessions import GatewaySessions

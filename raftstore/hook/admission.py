@@ -11,8 +11,6 @@ begins only after the gate is on all of them. A device that is recreated later b
 the credentials of its connections, and detaches those that turn out to be denied.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -11,8 +11,6 @@ A loss goes through these states:
 So a loss is forgotten only after a successful call that began after it, or while `reset` runs, which the guard awaits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto

@@ -4,8 +4,6 @@ A list and the sessions are never read at the same instant, and a login or a mov
 costs a client or a session nothing until two successive surveys show it, for the same connection or binding.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Set
 from enum import IntEnum, auto
 from typing import NamedTuple

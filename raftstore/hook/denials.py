@@ -19,8 +19,6 @@ So a gateway that lifts a denial also lifts it for the instances that are not ru
 the denial returns too. The entries of a node that has left the cluster are deleted.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Set

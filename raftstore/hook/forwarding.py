@@ -5,8 +5,6 @@ device is *blocked* if no connection to any of them can work. Whatever is uncert
 alarm moves clients: a rule that depends on the client or the host, or one that accepts packets at any interface.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re

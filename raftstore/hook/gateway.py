@@ -40,8 +40,6 @@ before it becomes ready, and the others take over its sessions only on an operat
 clients when its lease expires.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence

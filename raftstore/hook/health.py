@@ -11,8 +11,6 @@ The first three share a rank, because a client gains nothing by going from one o
 as healthier only if it runs the check that has failed here. One with an earlier release or hook may share the fault.
 """
 
-from __future__ import annotations
-
 from raftstore.gateway.deadline import GateDeadline
 from raftstore.gateway.health import NOBODY, GatewayHealth, Trouble
 from raftstore.gateway.lifecycle import Lifecycle

@@ -4,8 +4,6 @@ Both name places and credentials in the same words, which "Write a hook" in the 
 by which a VPN can deny a client, such as "name alice". The node only compares credentials, so it keeps their digests.
 """
 
-from __future__ import annotations
-
 import hashlib
 import socket
 from dataclasses import dataclass, field

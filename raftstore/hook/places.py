@@ -4,8 +4,6 @@ Gating a further place can only stop packets, so it needs no proof. But it could
 hook can ask for that. A connect script often runs with fewer privileges.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

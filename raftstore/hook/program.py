@@ -1,7 +1,5 @@
 """Runs the program that `raftstore run --hook` names. `gateway.py` and `watch.py` decide when."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -4,8 +4,6 @@ A connect script often runs without the privileges to do that itself. No guarant
 the client in any case.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

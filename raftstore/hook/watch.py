@@ -8,8 +8,6 @@ without a client. `acquire` runs as for an arrival: under the session's lock, an
 serve as they would without a list, and warn. A login that begins during the `release` of its own name is aborted too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

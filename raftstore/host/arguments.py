@@ -1,7 +1,5 @@
 """Validation of what a program passes to its host. It needs no node, so workers use it too."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from typing import NamedTuple

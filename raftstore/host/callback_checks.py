@@ -5,12 +5,11 @@ notification. Otherwise a slow `on_assigned` would delay `on_fenced`, and the ap
 session.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging
 import warnings
+from annotationlib import Format
 from collections.abc import Awaitable, Callable
 from functools import partial
 from types import CodeType
@@ -57,7 +56,7 @@ def _why_call_fails(callback: Callable[..., object], arguments: tuple[str, ...])
     if _is_decorated(callback):
         return None
     try:
-        signature = inspect.signature(callback, follow_wrapped=False)
+        signature = inspect.signature(callback, follow_wrapped=False, annotation_format=Format.STRING)
     except TypeError, ValueError:  # Many builtins have no signature.
         return None
     try:

@@ -14,8 +14,6 @@ A release that has failed before is a *repeat*. It starts only when no other job
 The caller's thread does not run these callbacks itself, because its call could then not return while one of them hangs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

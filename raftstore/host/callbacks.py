@@ -6,8 +6,6 @@ it. The callback may await such a task, as `asyncio.gather` does, or leave it to
 which.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

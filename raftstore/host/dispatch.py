@@ -9,8 +9,6 @@ that it has left, for `on_late_commit` before acting for a session, and for `on_
 A `BlockingNode` runs its calls on that loop, so its callbacks are forwarded from there to `CallbackThreads`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

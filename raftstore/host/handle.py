@@ -10,8 +10,6 @@ A worker uses the same handles, which check its deadline instead of the owned se
 Workers import this module, so nothing here may import the node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine, Iterator

@@ -1,7 +1,5 @@
 """Counts the last values that do not reach the cluster, for the summary of a stop or a drain. Workers use this too."""
 
-from __future__ import annotations
-
 from dataclasses import astuple, dataclass
 
 from raftstore.system.wording import counted

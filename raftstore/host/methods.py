@@ -1,7 +1,5 @@
 """The methods that all four host classes share. Workers use this module too, so it must not import the node."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Coroutine, Iterator
 from typing import Any, NamedTuple, Protocol, overload

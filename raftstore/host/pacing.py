@@ -5,8 +5,6 @@ loop, it would serve no packet meanwhile. On a thread that runs them one by one,
 needs would wait behind all of them. A `Pacer` therefore lets the application catch up after each few.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

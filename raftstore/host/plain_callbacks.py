@@ -4,8 +4,6 @@ All callbacks start from the loop of a callback thread, which keeps them in orde
 plain function runs, so it is safe to hide it until the function returns.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

@@ -5,8 +5,6 @@ costs nothing until someone asks. Whatever else holds the handle, such as a call
 been collected, only makes it count as referenced for longer.
 """
 
-from __future__ import annotations
-
 import sys
 from types import SimpleNamespace
 from typing import Protocol

@@ -14,8 +14,6 @@ slow cases:
   about eight rounds of a second.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections import deque

@@ -4,8 +4,6 @@
 and an earlier release finds the data after a rollback.
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from pathlib import Path

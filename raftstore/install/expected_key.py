@@ -1,7 +1,5 @@
 """Asks the cluster whether a bundle's `server.key` is stale, because the date of a bundle does not show that."""
 
-from __future__ import annotations
-
 import asyncio
 
 from raftstore.errors import RaftstoreError

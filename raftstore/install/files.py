@@ -1,7 +1,5 @@
 """Plans where and how to write a bundle's files, without losing anything that the operator has created."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator

@@ -10,8 +10,6 @@ nothing. So it is removed only when the node has exited and nothing behind it co
 Otherwise the whole gate stays, and stays closed. A VPN that is started afterwards is not a gateway of the cluster.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import socket

@@ -1,7 +1,5 @@
 """`install` puts the node of a bundle on this machine, and starts it."""
 
-from __future__ import annotations
-
 import asyncio
 import grp
 import os

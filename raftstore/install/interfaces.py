@@ -1,7 +1,5 @@
 """Replaces `outer = "auto"` and `inner = "auto"` in a bundle's cluster.conf with this machine's interface."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 

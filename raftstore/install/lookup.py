@@ -4,8 +4,6 @@ Operators run commands in the directory of `init`, because the operator's key is
 resolves differently from there than from /etc/raftstore.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The machine on which a node is installed: its directories, its Python, and the privileges needed to change it."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import sys

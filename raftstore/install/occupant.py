@@ -4,8 +4,6 @@ One machine runs one node of one cluster. A second VPN on the same gateways is n
 service are named after the node alone.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Checks the paths in a cluster.conf. The node runs as root, so a bundle must not point it at arbitrary paths."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The file `installed.json`, in which `install` records what it has put on the machine."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from dataclasses import asdict, dataclass, field

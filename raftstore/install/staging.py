@@ -1,7 +1,5 @@
 """Examines the files of a bundle and this machine, before anything is installed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace

@@ -4,8 +4,6 @@ Every wait here is bounded. The unit is generated for one Python, and has a chec
 edits.
 """
 
-from __future__ import annotations
-
 import grp
 import re
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """`uninstall` stops the node, and removes its kernel state and its systemd unit. Its files and data are kept."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """`unpack` puts the files of a bundle into a directory, for a program that embeds its node."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

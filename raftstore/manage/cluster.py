@@ -7,8 +7,6 @@ A machine that is powered off looks exactly like a slow one, so only the other n
 the majority has lost gets a short grace period, and every other node gets the full timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import os

@@ -1,7 +1,5 @@
 """Reads and changes the cluster map, which holds the members and the shared settings."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping
 from typing import Any

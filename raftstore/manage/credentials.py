@@ -1,7 +1,5 @@
 """Loads the certificate that a command presents, and the CAs that it trusts."""
 
-from __future__ import annotations
-
 import ssl
 from contextlib import suppress
 from datetime import UTC, datetime

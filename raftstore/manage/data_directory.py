@@ -1,7 +1,5 @@
 """Writes the data directory of a new cluster that starts from existing state: a restore, recovery or upgrade."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Ends sessions from outside the cluster, at whichever node is able to."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """The errors that operator procedures raise, in addition to those from calls to a node."""
 
-from __future__ import annotations
-
 from raftstore.errors import RaftstoreError
 
 RENEW = "Run `raftstore cert renew NODE...` on the machine with ca.key, and copy the new files to their nodes"

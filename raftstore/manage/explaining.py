@@ -1,7 +1,5 @@
 """Decides whether a session is served. `raftstore session explain` and the page both take their verdict from here."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 

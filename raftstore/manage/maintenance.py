@@ -1,7 +1,5 @@
 """Moves work off a node: a drain before it stops, a failover after it fails, or a leadership transfer."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

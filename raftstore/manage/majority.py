@@ -1,7 +1,5 @@
 """Tells whether a cluster keeps its majority when one node stops."""
 
-from __future__ import annotations
-
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.views import answers

@@ -1,7 +1,5 @@
 """Writes the files of a new cluster: cluster.conf, the private CA, certificates, the gateways' key and bundles."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator, Mapping, Sequence

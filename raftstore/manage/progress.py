@@ -1,7 +1,5 @@
 """How a procedure reports what it is waiting for, and anything else that the user should know."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress

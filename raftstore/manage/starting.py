@@ -1,7 +1,5 @@
 """Advice for nodes that do not answer: whether to start them as services or by hand, and what NAT may need."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """What all nodes reported about themselves at one point in time, and the row derived from that for each node."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 

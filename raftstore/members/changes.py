@@ -1,7 +1,5 @@
 """Which changes of the cluster map a leader may make. `cluster_map.py` explains why seats change one at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ one has undone the events after its backup. A cursor that is merely ahead proves
 that too.
 """
 
-from __future__ import annotations
-
 import re
 
 from raftstore.errors import InvalidArgument, Rejected, Unavailable

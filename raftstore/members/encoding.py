@@ -1,7 +1,5 @@
 """The two encodings of a cluster map: as an entry of the log, and as JSON. The readers trust nothing."""
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 from raftstore.members.cluster_map import (

@@ -8,8 +8,6 @@ The id is the one thing that every member knows, at every protocol level, and th
 contains. The chance that two clusters get the same ten digits is one in 2^40.
 """
 
-from __future__ import annotations
-
 OWN_DIGITS = 10  # The leading digits of a cluster id, which represent the cluster in the ids of its successors.
 # How many predecessors an id identifies. Nodes of an even earlier cluster are refused, but do not stop.
 PREDECESSORS_MAX = 2

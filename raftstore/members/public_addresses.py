@@ -6,8 +6,6 @@ treats a map with a longer setting, or with too many settings, as garbage and sk
 map's protocol level, so that it stops instead.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType

@@ -9,8 +9,6 @@ Entries never expire, because the cluster does not know when a certificate does.
 of a backup that has them.
 """
 
-from __future__ import annotations
-
 import heapq
 import re
 from collections.abc import Mapping

@@ -16,8 +16,6 @@ that has never joined has no seat, unless it was copied before its original join
 may well be the original, whose address a copy has taken over. None of the rows admits a process.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 

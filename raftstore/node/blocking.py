@@ -4,8 +4,6 @@ It awaits the methods of a `Node` on an event loop in a dedicated thread. No app
 every call meets its timeout. Callbacks run on other threads (callback_threads.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import functools

@@ -4,8 +4,6 @@ A stopping node transfers leadership automatically, and an operator can request 
 does not signal role changes, so these functions poll.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from raftstore.core.core import Core

@@ -4,8 +4,6 @@
 give the same guarantees, and then runs exactly the same node code.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import secrets

@@ -4,8 +4,6 @@ The wall clock may be corrected at any time, so the times are kept on the monoto
 current wall time minus their age. A reader that subtracts them from the node's wall time therefore gets the true age.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from raftstore.status import SecurityEvent

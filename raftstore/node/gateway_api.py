@@ -15,8 +15,6 @@ The node stores these settings in one `AttachedGateway`. Nothing here allows a n
 operations that the cluster has committed can do that.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Collection, KeysView

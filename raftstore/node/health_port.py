@@ -4,8 +4,6 @@ Anyone who can reach the port can query it, so the response only says whether th
 a single request. The `Listener` treats all of them as unauthenticated, and limits their number and rate.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -4,8 +4,6 @@
 `Runtime` does the work on that loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import functools

@@ -1,7 +1,5 @@
 """What `raftstore run` needs from its node beyond the public methods of `Node`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

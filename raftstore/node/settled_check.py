@@ -12,8 +12,6 @@ A node also settles while another one is down, so this does not show that the cl
 nothing, and no part of the node acts on it.
 """
 
-from __future__ import annotations
-
 from raftstore.members import WITNESS, ClusterMap
 from raftstore.node import status
 from raftstore.node.runtime import Runtime

@@ -5,8 +5,6 @@ application knows this, and only then tells the cluster that it has left. From t
 may take over its sessions without waiting for its lease to expire.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import defaultdict

@@ -4,8 +4,6 @@ Everything here is read-only. All results consist of plain JSON types, so that t
 application see the same data. The functions run on the node's event loop, unless they say otherwise.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import TYPE_CHECKING
 

@@ -9,8 +9,6 @@ Every change that leaves a session ATTACHED repeats the address, so the latest c
 hash chain covers the field. Changing these rules therefore needs a new protocol level.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftstore.protocol.gateway_names import ASLEEP, DIALLED, NOWHERE

@@ -13,8 +13,6 @@ An entry holds no maps and no extension types. If a sender includes one, the dec
 check accepts, so the enclosing operation is refused as malformed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 

@@ -3,8 +3,6 @@
 Its memory depends on the ids that it holds now, and not on how many have passed through.
 """
 
-from __future__ import annotations
-
 import heapq
 from sys import getsizeof
 from typing import Any

@@ -1,7 +1,5 @@
 """An immutable mapping from which modified versions can be derived without copying all entries."""
 
-from __future__ import annotations
-
 from collections.abc import ItemsView, Iterable, Iterator, KeysView, Mapping, ValuesView
 from typing import overload
 

@@ -3,8 +3,6 @@
 Every replica reads these entries when it applies the log, so reading one never raises, and depends on its bytes alone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 from enum import IntEnum
 from functools import lru_cache

@@ -26,8 +26,6 @@ A `Table` is immutable, and each change creates a new one. Callbacks, snapshots 
 copying, and a session transition does not touch it at all.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftstore.members import ClusterMap

@@ -4,8 +4,6 @@ Records are immutable. Each transition of a session creates a new one, whose `st
 or a snapshot that holds the old record is unaffected.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 from raftstore.members import ADDRESS_CHOICES, ClusterMap

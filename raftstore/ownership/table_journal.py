@@ -1,7 +1,5 @@
 """Remembers which names the latest changes to the shared table touched, so that readers need not diff all of it."""
 
-from __future__ import annotations
-
 from collections import deque
 from itertools import chain, islice
 

@@ -4,8 +4,6 @@ A gateway that cannot report serves no clients, so users' entries must not crowd
 cluster's entries may exceed `TABLE_ENTRIES_MAX` by `TABLE_RESERVE`, which also helps a table that is already full.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from raftstore.members import ClusterMap

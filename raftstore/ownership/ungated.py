@@ -16,8 +16,6 @@ The machine applies these rules, so no time passes between a check and its effec
 1 without them, because the nodes then checked what they proposed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -14,8 +14,6 @@
 `page.js` polls the server. `dialogs.js` and `words.js` have what the scripts share.
 """
 
-from __future__ import annotations
-
 from importlib import resources
 
 # in the order in which they run

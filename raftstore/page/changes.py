@@ -5,8 +5,6 @@ This file keeps no result, because one may contain a private key. That includes 
 digest of the client and the next preshared key, so nothing waits here in between, and a closed tab leaves nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Literal, NamedTuple
 

@@ -4,8 +4,6 @@ Listing them reads the whole shared table and all sessions. So it happens rarely
 runs in the background while browser requests get the previous list.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -4,8 +4,6 @@ A whole poll waits seconds for silent nodes, which is longer than a lease. So be
 whether the nodes still have their leases, and withdraws the verdict by itself when the first one runs out.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 

@@ -1,7 +1,5 @@
 """What all gateways say about one session."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Names a client's file. `wg-quick` and the phone apps name the tunnel after the file, and allow 15 characters."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Iterator
 

@@ -1,7 +1,5 @@
 """Turns the verdict of `raftstore status` into the top of the page: one short sentence, its color, and the advice."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Literal, NamedTuple
 

@@ -1,7 +1,5 @@
 """Describes a session's audit events in plain English."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

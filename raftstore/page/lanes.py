@@ -4,8 +4,6 @@ Times are wall-clock milliseconds. Bars, gaps and marks reach `lanes.js` as arra
 matters.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple

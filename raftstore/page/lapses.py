@@ -1,7 +1,5 @@
 """Finds out which of the drawn sessions nobody serves, although their owners have leases. No event shows that."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress

@@ -5,8 +5,6 @@ until the node has a new one. So this remembers what it has seen, and marks the 
 milliseconds, unless their names say otherwise.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from enum import Enum

@@ -4,8 +4,6 @@ The trail names the entries of the shared table that an operation wrote, so addi
 first write is the addition if the trail is whole up to there, or if the client's next event creates its session.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from contextlib import aclosing

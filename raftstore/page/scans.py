@@ -1,7 +1,5 @@
 """Searches all sessions for the page. The nodes can search only by id prefix, so this reads them page by page."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Compares what a person types into the search field with the names, labels and addresses of clients."""
 
-from __future__ import annotations
-
 import unicodedata
 from contextlib import suppress
 from ipaddress import ip_interface

@@ -4,8 +4,6 @@ A change needs more: a POST of JSON whose `Origin` is the page itself. A browser
 site forge it, so even a site that has learned the token changes nothing.
 """
 
-from __future__ import annotations
-
 import hmac
 import logging
 import secrets

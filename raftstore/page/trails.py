@@ -1,7 +1,5 @@
 """Follows the audit trail for the page: one trail for a cluster, or one for each sticky node."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing, suppress
 from typing import NamedTuple

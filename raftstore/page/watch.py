@@ -1,7 +1,5 @@
 """Queries the nodes for what the page shows, using the operator's certificate. It only reads."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import time

@@ -4,8 +4,6 @@ The manual shows the comment above each kind. The failure of a single node is on
 alert for that outage pages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import StrEnum, auto
 

@@ -11,8 +11,6 @@ Snapshots and backups are read in all four. They are written in format 6 from pr
 before that, so that a rollback can read them. docs/reference/formats.md lists the other versions.
 """
 
-from __future__ import annotations
-
 from raftstore.errors import FormatError
 
 DATA_FORMAT = 3

@@ -1,7 +1,5 @@
 """The ids that begin with a prefix are adjacent in a listing. This finds the place where they start."""
 
-from __future__ import annotations
-
 from raftstore.protocol.ops import ID_CHARS_MAX, Word
 
 PREFIX = Word("prefix", optional=True)

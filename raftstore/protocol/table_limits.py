@@ -1,7 +1,5 @@
 """The size limits for one change to the shared table, which depend on the size of a log entry."""
 
-from __future__ import annotations
-
 from raftstore.members import ClusterMap
 from raftstore.protocol import ops
 

@@ -1,7 +1,5 @@
 """The framing of the worker protocol: one JSON object per line. Both ends use this, so it must not import the node."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from abc import ABC, abstractmethod

@@ -38,8 +38,6 @@ only the founder has a seat in it. The others get theirs when they have caught u
 Labels such as H4 refer to the PySyncObj defects that docs/internals/divergence.md lists.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 

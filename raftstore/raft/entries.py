@@ -8,8 +8,6 @@ skipped it would disagree with them about the owners. The code that feeds the ma
 stops the node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -26,8 +26,6 @@ Messages to one peer may be reordered. The Raft node tolerates that, because eac
 request.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any

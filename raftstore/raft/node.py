@@ -15,8 +15,6 @@ stop the node then, because continuing could create two owners or lose data.
 All methods run on the node's event loop. The one exception is `holds_read_lease`, which any thread may call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

@@ -17,8 +17,6 @@ Two things can still hold the heartbeats back:
   about as much again as the burst, with the same effect as a large entry.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import NamedTuple
 

@@ -10,8 +10,6 @@ any version but the one whose source was reviewed. docs/internals/divergence.md 
 labels such as H4, and what raftstore does instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from random import Random

@@ -12,8 +12,6 @@ A follower is never rolled back. If it knows that everything in a snapshot is al
 these entries, and does not install the snapshot (H20 in docs/internals/divergence.md).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

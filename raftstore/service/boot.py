@@ -8,8 +8,6 @@ The node's own address and DNS are not handled here, because the node can work w
 (`raftstore/transport/listener.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

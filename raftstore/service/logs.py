@@ -1,7 +1,5 @@
 """Logging for a node that runs as a process: human-readable text, or JSON for log collectors."""
 
-from __future__ import annotations
-
 import atexit
 import io
 import json

@@ -1,7 +1,5 @@
 """The options of `raftstore run` that select a node's kind of gateway, and how it stops."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from raftstore.config import ClusterConfig, NodeConfig

@@ -4,8 +4,6 @@ A gateway does that itself, and so does a worker that asks for arrivals. Otherwi
 them without a binding.
 """
 
-from __future__ import annotations
-
 import logging
 
 from raftstore.errors import RaftstoreError

@@ -1,7 +1,5 @@
 """Signal handling for `raftstore run`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

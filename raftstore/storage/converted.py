@@ -19,8 +19,6 @@ A chosen id therefore enters the log of only one data directory, where the owner
 id.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from contextlib import closing

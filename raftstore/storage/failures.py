@@ -12,8 +12,6 @@ A failed sync is different, even if its error is a full disk. The kernel has acc
 storage may have broken other promises too, as a thin volume that is out of space does. An operator must look at it.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import suppress

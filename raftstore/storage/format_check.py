@@ -8,8 +8,6 @@ directory.
 This reads only the start of each file, and leaves damage to the readers that come after it.
 """
 
-from __future__ import annotations
-
 from contextlib import closing, suppress
 
 from raftstore.errors import CorruptionError

@@ -29,8 +29,6 @@ back to the other copy nor overwrites it. Data format 1 has the same version as 
 extra field.
 """
 
-from __future__ import annotations
-
 import struct
 from contextlib import closing
 from zlib import crc32

@@ -1,7 +1,5 @@
 """Says when a disk is short of inodes, and what to do. The node and `raftstore doctor` share these words."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from raftstore.system.wording import counted

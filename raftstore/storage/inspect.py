@@ -5,8 +5,6 @@ the CLI decides how to show them. The node may be running at the same time. A wr
 a crash interrupted, and is reported as a NOTE.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, suppress
 from typing import NamedTuple

@@ -7,8 +7,6 @@ only its owner can read it, and it is deleted as soon as the node is done with i
 `raftstore/node/serving/kept_values.py` explains why an outdated file is harmless.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import closing
 from hashlib import sha256

@@ -18,8 +18,6 @@ The last three have no format, because only their existence matters. Their text 
 file undoes its effect.
 """
 
-from __future__ import annotations
-
 import json
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 What it creates belongs to that user, and it follows none of that user's links (raftstore/system/foreign_links.py).
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

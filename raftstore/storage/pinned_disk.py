@@ -17,8 +17,6 @@ Stopping grants nothing, so it is always safe. But a false alarm could stop all 
 such file" are therefore ignored, and a missing directory gets some time to come back.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

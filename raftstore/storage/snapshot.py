@@ -12,8 +12,6 @@ drop the entries that a snapshot covers. A file that this release cannot read is
 operator to deal with.
 """
 
-from __future__ import annotations
-
 import errno
 from collections import deque
 from collections.abc import Callable, Iterator

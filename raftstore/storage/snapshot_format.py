@@ -13,8 +13,6 @@ ones. Backups must stay at frame version 1, with chunks of at most `Limits.snaps
 is all that `snapshot save` of the previous release can check.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from collections.abc import Iterable, Iterator

@@ -28,8 +28,6 @@ although the data never reached the disk. Only a snapshot that is still being wr
 nothing relies on it yet.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager

@@ -3,8 +3,6 @@
 Nothing here knows about files or their formats.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import NamedTuple
 

@@ -17,8 +17,6 @@ The callers decide when to sync, and on which thread. After an OSError they must
 on disk is unknown.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from raftstore.storage.values import PARTIAL_WRITE, Entry, Limits, StorageAlert

@@ -13,8 +13,6 @@ contains a copy of a group, could be mistaken for a part of the log. The checksu
 random id of its segment and its own offset, and the checksum of a record also covers that of its group.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_right
 from collections.abc import Sequence

@@ -32,8 +32,6 @@ All this relies on two properties of the disk. Whatever a sync has confirmed per
 its own.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -16,8 +16,6 @@ The node decides what a failure means. It stops if the disk has failed, and refu
 disk backlog is too large.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from abc import ABC, abstractmethod

@@ -3,8 +3,6 @@
 The default profiles of Podman and Docker deny both kinds that a gateway needs: to /sys/fs/bpf and to /proc/sys/net.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -6,8 +6,6 @@ the next write to the same name removes it.
 The files of a data directory go through `replace_file` in `disk.py` instead, because the simulator replaces their disk.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Processes many sessions without holding up the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import OrderedDict

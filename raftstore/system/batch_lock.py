@@ -4,8 +4,6 @@ Once tasks queue for an `asyncio.Lock`, only one of them gets it in each iterati
 then share no log entries, which can double the CPU time of a drain at every node.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from itertools import islice

@@ -6,8 +6,6 @@ the packet is too short for that, the program returns 0, which makes a `tc` filt
 drop it. A name that ends in x has a register as its last operand.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

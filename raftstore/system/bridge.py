@@ -19,8 +19,6 @@ first. There a caller takes one iteration to resume, and the dispatcher delays e
 runs on that loop too, so it has its result before the callback is passed to a thread. The two threads then race.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque

@@ -3,8 +3,6 @@
 A classic BPF program returns 0 if it reads past the end of a packet, so each rule checks the length first.
 """
 
-from __future__ import annotations
-
 import ctypes
 import socket
 import struct

@@ -4,8 +4,6 @@ A real node uses `SystemClock`. The simulator substitutes its own, so that it ca
 run exactly. That works only because the core never consults any other clock.
 """
 
-from __future__ import annotations
-
 import time
 from functools import partial
 from typing import Protocol

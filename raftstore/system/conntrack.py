@@ -4,8 +4,6 @@ Each network namespace counts its own entries, but the limit is the host's. Once
 connection's state, every connection needs an entry, and a full table drops new ones. That includes the machine's own.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NamedTuple
 

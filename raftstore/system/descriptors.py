@@ -17,8 +17,6 @@ This module takes no lock. In a forked child a lock could stay held forever, bec
 exist there.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Creates directories that other users must be able to enter, even under a service's strict umask."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 ENTER_ONLY = 0o711  # Anyone may pass through it, and only its owner may list or change it.

@@ -8,8 +8,6 @@ Each method documents its guarantees about threads and crashes. The argument tha
 on these guarantees, so every implementation must provide them.
 """
 
-from __future__ import annotations
-
 import fcntl
 import io
 import os

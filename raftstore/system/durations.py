@@ -3,8 +3,6 @@
 pytimeparse2 is unsuitable because it guesses: it reads `1M` as a minute, `1:30` as 90 seconds, and `1.2.3s` as zero.
 """
 
-from __future__ import annotations
-
 import re
 from decimal import Decimal
 from fractions import Fraction

@@ -4,8 +4,6 @@ These programs distinguish their errors only by message, so `programs.run` runs 
 lists the substrings for one meaning. Pass it to `run` as `ignore`, or test an error against it with `says`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 # any program

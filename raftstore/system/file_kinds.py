@@ -4,8 +4,6 @@ Code that reads user-supplied files checks here before reporting corruption. A n
 directory, where anything unexpected is corruption.
 """
 
-from __future__ import annotations
-
 import codecs
 import os
 import re

@@ -1,7 +1,5 @@
 """Gives the files that root creates to the user who runs the node, and explains a file that this user cannot use."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -9,8 +9,6 @@ Links that belong to root, or to the user who ran `sudo`, are followed. For a pr
 kernel's permissions are protection enough, and nothing here changes how a path is resolved.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

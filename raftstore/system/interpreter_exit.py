@@ -9,8 +9,6 @@ if it would be the next thing to happen anyway: no other thread is at work, and 
 public hook for that moment, so this uses that of the executors.
 """
 
-from __future__ import annotations
-
 import atexit
 import logging
 import os

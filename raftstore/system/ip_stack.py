@@ -1,7 +1,5 @@
 """IP networks, and the kernel's settings for them in the calling thread's network namespace."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_network
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Imports a package's public name on first use."""
 
-from __future__ import annotations
-
 from importlib import import_module
 
 

@@ -5,8 +5,6 @@ thread then passes each record to the same logger again. So levels, filters, han
 program has configured them, and the record keeps its time and the name of its thread. Other threads log as usual.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import contextlib

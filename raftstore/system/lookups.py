@@ -4,8 +4,6 @@ A command creates a client for each step, and the page for each poll, so the who
 cannot be canceled. It runs on a daemon thread, which does not delay the exit, and a late answer serves the next caller.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import math

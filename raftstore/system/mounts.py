@@ -1,7 +1,5 @@
 """Finds the mount that holds a path."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A timeout for work whose size is unknown: it moves while the work makes progress."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

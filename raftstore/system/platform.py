@@ -7,8 +7,6 @@ inside its functions.
 The macOS branches have been tested only by simulating macOS on Linux.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

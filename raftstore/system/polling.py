@@ -1,7 +1,5 @@
 """The deadline and the pauses of a loop that waits for a condition by trying again."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -8,8 +8,6 @@ wait for a process of normal priority. If the node lowered the child later, it w
 had already started.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

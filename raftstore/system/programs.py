@@ -1,7 +1,5 @@
 """Runs other programs, such as `ip` or a hook, and queries network devices."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

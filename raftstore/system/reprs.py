@@ -1,7 +1,5 @@
 """Keeps secrets out of the `repr` of a named tuple, as `field(repr=False)` does for a dataclass."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

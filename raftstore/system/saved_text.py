@@ -1,7 +1,5 @@
 """Edits whole lines of a user's text file, and preserves all other bytes exactly."""
 
-from __future__ import annotations
-
 import codecs
 import re
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 A session's id may be a name that a client has chosen, and a path may contain anything.
 """
 
-from __future__ import annotations
-
 import shlex
 
 

@@ -1,7 +1,5 @@
 """What signals do to a command, and to a node before its event loop runs and afterwards."""
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

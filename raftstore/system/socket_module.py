@@ -1,7 +1,5 @@
 """Undoes PySyncObj's import-time patch of the `socket` module, which would affect the embedding program."""
 
-from __future__ import annotations
-
 import _socket
 import socket
 

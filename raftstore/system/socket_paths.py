@@ -3,8 +3,6 @@
 Other programs, such as curl, need a relative path to such a socket.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import weakref

@@ -1,7 +1,5 @@
 """Finds the line of the program that a warning should point to."""
 
-from __future__ import annotations
-
 import sys
 from types import FrameType
 

@@ -1,7 +1,5 @@
 """Finds out whether standard output takes what a command prints, before the write and after it."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

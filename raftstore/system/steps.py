@@ -1,7 +1,5 @@
 """Changes to the machine that are planned first, so that a dry run can show them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Work that continues without its caller: background tasks, and waits that may be cancelled."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine, Iterator
 from typing import Any

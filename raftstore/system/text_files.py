@@ -4,8 +4,6 @@ A byte that is not UTF-8 becomes a lone surrogate, because it is harmless in a c
 comments are, so each parser refuses values for which `is_undecodable` is true.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import re

@@ -5,8 +5,6 @@ returns, but a program may still start its node from another thread, or stop it 
 daemons, so a hung disk or DNS server cannot keep the process from exiting.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -19,8 +19,6 @@ shorten an iteration by lowering the first. These bound the second:
 Two things cannot be divided: a log entry, which may end or move hundreds of sessions, and a full garbage collection.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 

@@ -1,7 +1,5 @@
 """The types of all command-line options that take a time or a duration, in `raftstore` and in `jepsen_like`."""
 
-from __future__ import annotations
-
 import time
 
 import click

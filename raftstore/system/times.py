@@ -6,8 +6,6 @@ DST hour, and ignore or guess the zone `IST`. whenever does not guess, but reads
 would not replace any of this module.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from datetime import UTC, date, datetime, timedelta, timezone, tzinfo

@@ -1,7 +1,5 @@
 """Tries whether a user can write to a directory, because mount flags and modes do not show every obstacle."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The users of this machine, their names and their rights. In a container a user id may have no name."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import re

@@ -1,7 +1,5 @@
 """Formats numbers with their nouns or units, for user-facing messages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 

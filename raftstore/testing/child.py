@@ -1,7 +1,5 @@
 """Starts processes that never outlive this program."""
 
-from __future__ import annotations
-
 import functools
 import os
 import shutil

@@ -4,8 +4,6 @@ They are kernel devices if the kernel has WireGuard, so that a run exercises thi
 RAFTSTORE_WIREGUARD_GO=1, each is a `wireguard-go` process.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import socket

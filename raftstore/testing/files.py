@@ -1,7 +1,5 @@
 """Writes the files of a cluster on this machine, and finds a directory and free ports for it."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -5,8 +5,6 @@ reject two proofs would reject two optional ones. And a handle may end with any 
 this plugin judges only what is certain: string literals, and arguments that cannot be None.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from difflib import get_close_matches
 

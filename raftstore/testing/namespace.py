@@ -4,8 +4,6 @@ Each host vanishes with the process that holds it, so none is ever left behind. 
 or root inside `unshare --user --map-root-user --net`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -6,8 +6,6 @@ Everything has IPv4 and IPv6 addresses. Only the inside host and the gateways ar
 addresses of the clients are an unused part of it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from raftstore.config import GATEWAY_TIMING

@@ -4,8 +4,6 @@
 files and the command of `raftstore run`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import socket

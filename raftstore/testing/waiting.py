@@ -4,8 +4,6 @@
 they were waiting for when it expires.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

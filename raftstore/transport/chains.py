@@ -4,8 +4,6 @@ For connections, OpenSSL does this. This module is for messages, and for signed 
 expired.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from cryptography import x509

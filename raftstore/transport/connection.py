@@ -8,8 +8,6 @@ Nothing here waits for the other side. Messages to a peer are collected and writ
 them, they are queued up to a limit, and then the connection is closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections import deque

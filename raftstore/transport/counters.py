@@ -4,8 +4,6 @@ Nodes that cannot talk to each other retry about once a second. The counters cou
 them. The log gets a line only when something changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import OrderedDict

@@ -5,8 +5,6 @@ of handshakes would share the CPUs, time out together, and start again without e
 dial that has caused it has one.
 """
 
-from __future__ import annotations
-
 from asyncio import Semaphore
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext

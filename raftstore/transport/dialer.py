@@ -8,8 +8,6 @@ names for each attempt, so a node may get a new address while the others keep ru
 dials the last known address. That is safe, because TLS proves who answers there.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -24,8 +24,6 @@ authenticated as the same member, and has answered a probe that began after the 
 **What it cannot see** is the last row. Copies therefore stay forbidden.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Container, Sequence
 from contextlib import suppress

@@ -17,8 +17,6 @@ stop.
 Both nodes may open a connection to each other at the same moment. The function `replaces` decides which one stays.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass

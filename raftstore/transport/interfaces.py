@@ -1,7 +1,5 @@
 """What the user of `PeerLinks` passes in and gets back: the limits, the callbacks, and the state of a connection."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol

@@ -1,7 +1,5 @@
 """Decides whether the file mode of a private key deserves a warning."""
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

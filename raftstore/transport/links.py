@@ -16,8 +16,6 @@ has had the address to which it binds, because a copy of a machine lacks that. E
 called `start`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

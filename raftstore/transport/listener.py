@@ -14,8 +14,6 @@ to another address of this machine. Whenever other machines cannot reach it, the
 socket is deleted, it creates a new one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

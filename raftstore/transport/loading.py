@@ -1,7 +1,5 @@
 """Loads the certificates and the key that `pem.py` has read into a TLS context, and explains OpenSSL's errors."""
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections.abc import Iterator, Sequence

@@ -4,8 +4,6 @@ A socket can be bound and still be unreachable: its host name may resolve to loo
 address since. The listener logs these messages, and `raftstore doctor` prints them.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 from collections.abc import Iterable, Sequence

@@ -5,8 +5,6 @@ incomplete block is an error, so that no certificate is dropped or trusted by ac
 because it may hold a key.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 from collections.abc import Iterable, Iterator

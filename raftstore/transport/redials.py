@@ -7,8 +7,6 @@ certificate, or that this node cannot dial, keeps its link for as long as the ol
 To Raft, this is an ordinary loss of a connection, so no argument about ownership depends on it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING

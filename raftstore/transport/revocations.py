@@ -13,8 +13,6 @@ To undo a line, delete it on each machine that has it. The command line relies o
 have to trust a node to learn more.
 """
 
-from __future__ import annotations
-
 import heapq
 import re
 from collections.abc import Collection, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Creates and verifies signatures with each kind of key that TLS 1.3 uses: ECDSA, RSA and EdDSA."""
 
-from __future__ import annotations
-
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes

@@ -4,8 +4,6 @@ These are small helpers for `dialer.py` and `listener.py`. Host names are resolv
 be slow to respond.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

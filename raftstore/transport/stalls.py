@@ -5,8 +5,6 @@ the receiver drops the silent connection. The nodes reconnect, and the same happ
 looks different, because it does not reconnect.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Container
 

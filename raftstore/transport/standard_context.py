@@ -4,8 +4,6 @@ Packages such as truststore and pip-system-certs replace that class with a subcl
 That suits a program's other connections, but here any holder of such a certificate would be admitted to the cluster.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Passes the access lists of all clients from the shared table to the data path, ahead of any takeover."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterator, Mapping

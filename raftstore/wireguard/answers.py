@@ -15,8 +15,6 @@ The counters do not show what the data is, so an ICMP error or a reply from a re
 answer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from itertools import product

@@ -11,8 +11,6 @@ Only the client entries prove which gateway is right. A majority of gateways doe
 from a gateway.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence

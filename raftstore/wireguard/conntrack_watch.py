@@ -5,8 +5,6 @@ through NAT. But a full table also drops probes, pings and the clients' requests
 it is full, the gateway takes no part in the probes, and draws no conclusion from lost pings or unanswered clients.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

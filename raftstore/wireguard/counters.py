@@ -15,8 +15,6 @@ Two kinds of client delay the detection by up to three minutes, until their keys
 expects no reply. One that sends more than a full-size packet between two polls hides the remainder.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -13,8 +13,6 @@ session lasts, the gateway alternates between the last seen endpoint and the res
 nothing.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterable, Mapping

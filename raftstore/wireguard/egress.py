@@ -5,8 +5,6 @@ failover, and a fault on all gateways moves no clients. The check fails only if 
 client's problem does not affect the others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Collection

@@ -10,8 +10,6 @@ with what clients may reach (`kernel/destinations.py`).
 If a check cannot run, no client is stopped. The guard uses its last known state, and warns.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

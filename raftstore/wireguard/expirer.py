@@ -12,8 +12,6 @@ without a live owner is not served at all. A gateway that gets the session after
 about clients that have expired although their date is in the future.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 

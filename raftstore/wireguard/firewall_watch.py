@@ -1,7 +1,5 @@
 """Reads a running gateway's firewall, which it cannot restore, and cross-checks it against packets that got through."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 

@@ -5,8 +5,6 @@ in a switch or a hypervisor looks the same, and then no client can ever connect.
 the first client has connected. The sessions remember their endpoints, so that also holds after a restart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from raftstore.status import ProbeResult, ProbeStep

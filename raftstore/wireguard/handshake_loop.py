@@ -1,7 +1,5 @@
 """Runs a data path's handshake initiations in its thread, one step at a time, so that other work gets a turn."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

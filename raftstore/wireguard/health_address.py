@@ -1,7 +1,5 @@
 """Checks that the inner network is reachable, by pinging the host in `health_address`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What a gateway's data path must know about the other gateways, because all of them have the virtual IP."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator
 from ipaddress import ip_address

@@ -6,8 +6,6 @@ below the 15 packets a second at which a switch with ARP inspection may shut the
 An announcement grants nothing. If a pause lets one follow a takeover, the new owner's next round corrects it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 

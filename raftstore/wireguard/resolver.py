@@ -4,8 +4,6 @@ A lookup cannot be canceled, and takes as long as /etc/resolv.conf allows. So ea
 which does not even delay process exit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import socket

@@ -10,8 +10,6 @@
 The periodic comparisons also reveal a failing command before a takeover needs it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

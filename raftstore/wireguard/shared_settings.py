@@ -7,8 +7,6 @@ A gateway's report has little room, so it carries a short digest of each setting
 that is in only one of two reports is not compared, because the other gateway may run a different release.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import fields

@@ -1,7 +1,5 @@
 """The WireGuard side of the warm standby: it turns the clients of `raftstore/gateway/standby.py` into warm peers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Collection, Mapping

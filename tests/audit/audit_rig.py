@@ -1,7 +1,5 @@
 """An audit trail that writes only on demand, a history to write, and a disk that fails and loses data."""
 
-from __future__ import annotations
-
 import errno
 import random
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The audit trail on failing disks: no event may be lost or duplicated, whatever the disk and the process do."""
 
-from __future__ import annotations
-
 import random
 import threading
 

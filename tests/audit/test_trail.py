@@ -1,7 +1,5 @@
 """The audit trail: what it writes, how others read it, and how it records gaps."""
 
-from __future__ import annotations
-
 import random
 import stat
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The verifier: it finds every kind of tampering, and nodes whose trails differ."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A short history of one session, written into audit files."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any

@@ -4,8 +4,6 @@ A command that asks a node is disturbed when the node has acted, but has not fin
 writes files is disturbed while it syncs one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

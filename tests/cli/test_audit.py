@@ -1,7 +1,5 @@
 """`raftstore audit`: who owned a session at a given time, with proof."""
 
-from __future__ import annotations
-
 import errno
 import gzip
 import json

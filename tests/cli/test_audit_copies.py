@@ -1,7 +1,5 @@
 """Copies of audit files that were converted, compressed or renamed, and trails that are too long to keep in memory."""
 
-from __future__ import annotations
-
 import codecs
 import gzip
 import json

@@ -1,7 +1,5 @@
 """Backups that are compressed or go through pipes, and other files that are passed instead of a backup."""
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import io

@@ -1,7 +1,5 @@
 """`raftstore run` on a machine that is not ready yet, and the exit statuses that tell systemd whether to restart it."""
 
-from __future__ import annotations
-
 import asyncio
 import configparser
 import contextlib

@@ -1,7 +1,5 @@
 """`raftstore demo`: what it refuses to start, and how it notices and reports a broken promise."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

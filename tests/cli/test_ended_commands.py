@@ -1,7 +1,5 @@
 """A command that is ended at any point loses no secret silently, and passes off no part as the whole."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import re

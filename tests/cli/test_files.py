@@ -1,7 +1,5 @@
 """Commands that work on files, such as init and wal verify, and `run`, which writes most of these files."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """`raftstore run` on a small file system that fills up or is read-only, and the exit status that tells systemd why."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

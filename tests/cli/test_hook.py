@@ -1,7 +1,5 @@
 """`raftstore run --hook`: mistakes in the options are reported before anything starts."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.fake_cluster import FakeCluster

@@ -1,7 +1,5 @@
 """A command imports what it needs and nothing else, because imports dominate the run time of a short command."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

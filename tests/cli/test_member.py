@@ -3,8 +3,6 @@
 `tests/integration/test_members.py` does the same with real nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

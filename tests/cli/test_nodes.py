@@ -1,7 +1,5 @@
 """status, drain, leader, outcome and audit tail, and which node each command asks."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

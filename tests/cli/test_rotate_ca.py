@@ -1,7 +1,5 @@
 """`raftstore cert rotate-ca` replaces the CA. All nodes keep accepting each other after every copied file."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """`raftstore route`: computes which node to ask from the nodes and their weights."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`raftstore session`: its arguments, its output, and its exit status for scripts."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """`raftstore snapshot` with files, and what it refuses. tests/integration/test_recover.py uses real nodes."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from zlib import crc32

@@ -1,7 +1,5 @@
 """`raftstore snapshot save` against fake nodes of a later release. tests/released also uses real ones."""
 
-from __future__ import annotations
-
 import json
 import struct
 from pathlib import Path

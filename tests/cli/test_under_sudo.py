@@ -1,7 +1,5 @@
 """Root runs commands on the files of a node that belongs to another user, who may have placed links among them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

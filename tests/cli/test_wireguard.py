@@ -1,7 +1,5 @@
 """`raftstore wireguard`: what operators see, and that no two clients ever get the same address."""
 
-from __future__ import annotations
-
 import re
 import stat
 import time

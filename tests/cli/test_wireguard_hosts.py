@@ -1,7 +1,5 @@
 """No command gives a client the address of a node, a router or an imported peer, in whatever order they are added."""
 
-from __future__ import annotations
-
 import re
 from ipaddress import ip_address, ip_network
 

@@ -1,7 +1,5 @@
 """A fake cluster of WireGuard gateways, and helpers that read and change its clients."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING
 

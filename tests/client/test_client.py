@@ -1,7 +1,5 @@
 """The remote client returns the same sessions and raises the same exceptions as the node itself."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

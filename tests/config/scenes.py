@@ -1,7 +1,5 @@
 """Small configurations for the tests of cluster.conf, and a check of its error format."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import fields

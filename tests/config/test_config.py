@@ -1,7 +1,5 @@
 """cluster.conf: what is accepted, what is refused, and what the errors say."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import re

@@ -1,7 +1,5 @@
 """The key `strategy` in cluster.conf: how many nodes it allows, and which of them are compatible."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftstore.config import ClusterConfig

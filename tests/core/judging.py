@@ -1,7 +1,5 @@
 """Checks the answers that callers received against the history of the cluster."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import NamedTuple
 

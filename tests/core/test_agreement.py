@@ -1,7 +1,5 @@
 """A replica with a corrupt state is detected, and the majority decides which one it is."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

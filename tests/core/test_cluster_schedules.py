@@ -6,8 +6,6 @@ gets a snapshot. At every instant the world checks that no session has two owner
 stale. At the end the test compares the callers' answers with the trail. The parameter of a failed test is its seed.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -5,8 +5,6 @@ cluster of that size can tolerate. Such a cluster may or may not ever serve, but
 and it must contain everything that was acknowledged.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Time without a leader counts for the cluster clock. Tested on a whole cluster with virtual time."""
 
-from __future__ import annotations
-
 from raftstore.types import SessionState
 from tests.support.effort import some_of
 from tests.support.virtual_cluster import BINDING, ready_world, requests_of

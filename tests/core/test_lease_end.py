@@ -6,8 +6,6 @@ which the lease lapses, every possible successor retries every other millisecond
 must have been notified of it.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

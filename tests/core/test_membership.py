@@ -1,7 +1,5 @@
 """How the leader handles the cluster maps that operators propose."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from raftstore.config import ClusterConfig

@@ -1,7 +1,5 @@
 """Tests of a node that others refuse because it was removed from the cluster."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

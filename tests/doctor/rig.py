@@ -1,7 +1,5 @@
 """A gateway machine in a network namespace, and helpers that read a doctor report."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """`examine` and `raftstore doctor` on machines with one fault each. All nodes are on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

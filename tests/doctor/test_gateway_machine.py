@@ -1,7 +1,5 @@
 """`examine` on a gateway machine, simulated by a network namespace."""
 
-from __future__ import annotations
-
 import ctypes
 import platform
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The OpenVPN scripts in a directory, beside a fake `raftstore` and a fake `curl` that record their calls."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

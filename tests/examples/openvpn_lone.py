@@ -1,7 +1,5 @@
 """One real OpenVPN server with its hook, and without a node."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import tempfile

@@ -1,7 +1,5 @@
 """OpenVPN gateways with a pool each, in front of a LAN whose host answers only through a gateway that forwards."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Certificates and revocation lists for OpenVPN that expire on any day, also in the past."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 

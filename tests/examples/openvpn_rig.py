@@ -1,7 +1,5 @@
 """Gateways with real OpenVPN servers and stock clients in network namespaces, configured as the manual prints it."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import re

@@ -1,7 +1,5 @@
 """OpenVPN gateways with the manual's lines for passwords, a connect script and a full tunnel."""
 
-from __future__ import annotations
-
 import re
 
 from cryptography import x509

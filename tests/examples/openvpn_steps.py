@@ -1,7 +1,5 @@
 """Runs a shell script once for each of its steps, with a fault at that step. A step is a program or a write."""
 
-from __future__ import annotations
-
 import subprocess
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Shows which gateway serves each OpenVPN client: from the clients' packets, and from the servers' logs."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

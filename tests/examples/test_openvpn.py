@@ -1,7 +1,5 @@
 """The scripts in examples/openvpn/, with three real OpenVPN servers and a stock client in network namespaces."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """The hook's `check` fails for an expiry exactly if OpenVPN admits nobody, which a real server and client show."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """examples/openvpn/hook against fake management sockets. A release succeeds only if no instance can have the client."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """OpenVPN's connect and disconnect scripts, against a fake `raftstore` and a fake `curl` that record their calls."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """The manual's additions for an existing site: a full tunnel, revocation, passwords, AppArmor and keepalived."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Shortens each gateway's sweep interval so that tests need not wait for it, and lets nodes start without TLS."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftstore.gateway import engine

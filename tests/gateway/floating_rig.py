@@ -1,7 +1,5 @@
 """A fake cloud that moves the virtual IP between gateways in `floating` mode."""
 
-from __future__ import annotations
-
 import asyncio
 
 from raftstore.gateway.modes import announcement

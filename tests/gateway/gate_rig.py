@@ -1,7 +1,5 @@
 """Two linked network namespaces for sending packets through a gate."""
 
-from __future__ import annotations
-
 import select
 import socket
 from collections.abc import Callable, Iterator

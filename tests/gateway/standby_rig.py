@@ -1,7 +1,5 @@
 """Three gateways on real nodes, with fake data paths that support a warm standby."""
 
-from __future__ import annotations
-
 import contextlib
 
 from raftstore import local_cluster

@@ -1,7 +1,5 @@
 """Which gateway serves each client, and what happens when a gateway is unhealthy, fails or stops."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import chain, repeat
 from unittest.mock import DEFAULT, AsyncMock

@@ -1,7 +1,5 @@
 """What a gateway does next for one client. These tests need no cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftstore import Binding, Session, SessionState

@@ -1,7 +1,5 @@
 """Clients that leave a gateway do not disturb those that stay."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

@@ -4,8 +4,6 @@ No packet may pass after the deadline. To check this without waiting, each test 
 pass, and then one that may. Once the second has arrived, the first can no longer arrive.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import platform

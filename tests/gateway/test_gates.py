@@ -1,7 +1,5 @@
 """A gateway and its gate: no other gateway serves a client while packets may still pass here."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from typing import cast

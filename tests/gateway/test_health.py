@@ -1,7 +1,5 @@
 """What a gateway reports about itself in its status, its readiness checks and its log."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftstore import local_cluster

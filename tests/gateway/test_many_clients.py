@@ -1,7 +1,5 @@
 """What keeps a gateway cheap and responsive with many clients, without overlooking any of them."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 

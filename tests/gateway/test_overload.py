@@ -1,7 +1,5 @@
 """An overloaded node refuses callers, but still does the work that comes with its lease."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

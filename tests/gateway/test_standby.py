@@ -1,7 +1,5 @@
 """The warm standby, with real nodes and a data path that records whenever two gateways pass the same client."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftstore import SessionState

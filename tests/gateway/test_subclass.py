@@ -1,7 +1,5 @@
 """A subclass of `Gateway` shares only the documented names with the library."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import MagicMock
 

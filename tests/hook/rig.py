@@ -1,7 +1,5 @@
 """Real nodes that run a hook script, with a gate that needs no kernel."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """`Hook` with a shell script that records its calls. A test can make the script fail or wait."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

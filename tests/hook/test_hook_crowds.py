@@ -1,7 +1,5 @@
 """`Hook` with many clients, through outages and drains. Its programs are coroutines that a test can block."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

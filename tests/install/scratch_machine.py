@@ -3,8 +3,6 @@
 tests/systemd/ has the tests in which a service runs.
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from pathlib import Path

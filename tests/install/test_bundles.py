@@ -1,7 +1,5 @@
 """What a bundle contains, how it can be transferred, and who writes it."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

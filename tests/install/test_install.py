@@ -1,7 +1,5 @@
 """The files that `install` and `uninstall` write, keep and refuse, under a scratch root."""
 
-from __future__ import annotations
-
 import fcntl
 import itertools
 import os

@@ -1,7 +1,5 @@
 """What `uninstall` removes from the kernel, in network namespaces."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

@@ -1,7 +1,5 @@
 """`wireguard export --local`, `recover` and `snapshot restore` use the data of the node that is installed here."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftstore.config import ClusterConfig

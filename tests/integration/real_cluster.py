@@ -4,8 +4,6 @@
 files, and raw requests that the client would not send. Whatever a test does, no process and no file is left behind.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Waits until real nodes reach a state, and names the outcomes of operations. Every wait has a timeout."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Runs nginx and HAProxy with the maps of `raftstore route`, configured as docs/embed/routing.md shows."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Real nodes recover after two of three have lost their disks, and after a backup was restored."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

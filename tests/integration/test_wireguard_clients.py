@@ -1,7 +1,5 @@
 """Operators add, move and remove WireGuard clients of a real cluster. The nodes themselves are not gateways here."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Mapping

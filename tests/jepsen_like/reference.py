@@ -8,8 +8,6 @@ This file shares no code with the checkers. It computes the audit chain with the
 own computation is tested against that.
 """
 
-from __future__ import annotations
-
 from itertools import groupby
 from random import Random
 from typing import Any, NamedTuple

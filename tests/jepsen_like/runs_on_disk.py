@@ -1,7 +1,5 @@
 """Builds small run directories for the report tests, with the errors that a test asks for."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from random import Random

@@ -9,8 +9,6 @@ NAME is a public class or method, or a constant on the page of limits. A guide c
 the usual case, and must stay free to drop a sentence. The same holds for a scene that relies on a sentence.
 """
 
-from __future__ import annotations
-
 import re
 import runpy
 from operator import attrgetter

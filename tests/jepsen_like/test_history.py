@@ -1,7 +1,5 @@
 """Tests of histories: their files, the pairs of invoke and completion, and the export for Jepsen's tools."""
 
-from __future__ import annotations
-
 import io
 import json
 from pathlib import Path

@@ -3,8 +3,6 @@
 It prints one line of JSON, which says what the child and the parent saw. Then both live until they are killed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

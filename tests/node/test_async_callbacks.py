@@ -1,7 +1,5 @@
 """Every callback may be an `async def`, or return any other awaitable."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

@@ -1,7 +1,5 @@
 """A program that follows its node's answers and callbacks eventually knows what the node owns."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import threading

@@ -1,7 +1,5 @@
 """`BlockingNode`: behavior that only programs with threads see."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

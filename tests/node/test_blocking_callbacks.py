@@ -1,7 +1,5 @@
 """Callbacks of a `BlockingNode` may block and may call the node, and no call hangs because of them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import sys

@@ -3,8 +3,6 @@
 `asyncio.wait_for` can lose such a cancellation. The code that stops the task would then wait for it forever.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """The settings that all nodes share change in the cluster map, and not in cluster.conf."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

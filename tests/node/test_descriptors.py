@@ -1,7 +1,5 @@
 """If the process has used up its file descriptors, its node keeps serving or waits, but does not fail."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Complete nodes, on virtual time, whose disks hang or run short of space."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The snapshots that shorten a restart: early ones, and the one at a graceful shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Messages from a member with bad memory, buggy code or a stolen key. None may keep a node from restarting."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 import threading

@@ -1,7 +1,5 @@
 """A cluster that `init` created for one machine bootstraps itself, and its markers never bootstrap a second one."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from contextlib import asynccontextmanager

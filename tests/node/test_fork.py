@@ -1,7 +1,5 @@
 """A process that embeds a node forks. The child must not act as a second owner, and must not disturb any node."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """By default, the plain callbacks of the blocking classes see no running event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A binding is undone late, after a newer one has replaced it. Tested on whole clusters in virtual time."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from raftstore.core.proposals import Answer, Ticket

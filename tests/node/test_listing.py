@@ -1,7 +1,5 @@
 """Listing sessions: what pages contain while sessions come and go, and how little each loop iteration does."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """How a node puts a cluster map change into effect, and what it reports if that fails or the outcome is unknown."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from types import SimpleNamespace

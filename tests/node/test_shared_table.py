@@ -1,7 +1,5 @@
 """The table that all nodes share, as a program that embeds a node uses it."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A slow log handler of the embedding program holds up no thread of the node."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

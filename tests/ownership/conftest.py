@@ -1,7 +1,5 @@
 """Drives one ownership machine the way a small cluster would, with a clock that moves only on demand."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

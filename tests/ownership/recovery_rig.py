@@ -1,7 +1,5 @@
 """The cluster map and the time for tests of a recovery."""
 
-from __future__ import annotations
-
 from raftstore.members import Member, read_map_entry
 from tests.support.machines import encode_map
 

@@ -1,7 +1,5 @@
 """The machine's part of the short lease: which leases `end_lease` ends, and how snapshots keep that."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftstore.members import Member

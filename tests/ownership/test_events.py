@@ -1,7 +1,5 @@
 """The audit trail: every step gives an event, events survive JSON, and an auditor can recompute the hash chain."""
 
-from __future__ import annotations
-
 import json
 from itertools import groupby
 

@@ -1,7 +1,5 @@
 """Operation ids and deadlines: the machine applies an operation at most once, and a refused one never."""
 
-from __future__ import annotations
-
 from raftstore.ownership import StateMachine, records
 from raftstore.protocol import ops
 from raftstore.types import Reason

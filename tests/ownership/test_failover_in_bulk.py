@@ -1,7 +1,5 @@
 """One operation takes over many sessions, each with the same result as an individual failover."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftstore.ownership.events import FIELDS

@@ -1,7 +1,5 @@
 """Cluster maps in the machine: who may hold a lease, what a removed node keeps, and what the settings change."""
 
-from __future__ import annotations
-
 import random
 
 import msgpack

@@ -1,7 +1,5 @@
 """One operation moves many sessions, each with the same result as an individual freeze and transfer."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftstore.ownership.events import FIELDS

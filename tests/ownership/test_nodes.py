@@ -1,7 +1,5 @@
 """Nodes: incarnations, leases, fences, and how cluster time continues after a stop of the whole cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftstore.ownership import nodes

@@ -1,7 +1,5 @@
 """Operations: what their fields may hold, and how nodes pack them into groups and batches."""
 
-from __future__ import annotations
-
 import inspect
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A snapshot stores sessions in their in-memory form."""
 
-from __future__ import annotations
-
 from zlib import crc32
 
 import msgpack

@@ -1,7 +1,5 @@
 """What can be read from the machine: its nodes, and why it would refuse a reattach."""
 
-from __future__ import annotations
-
 from raftstore.protocol import ops
 from raftstore.types import Reason, SessionState
 

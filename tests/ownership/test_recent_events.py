@@ -1,7 +1,5 @@
 """The newest audit events are kept in memory. Readers get older ones from the files."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftstore.ownership import events

@@ -1,7 +1,5 @@
 """A restored cluster: no node can act until the old owners must have stopped, and then sessions continue."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftstore.members import MapEntry, Member, pack_map_entry

@@ -1,7 +1,5 @@
 """The session store behaves like a dict, however much of it is packed, and a frozen state never changes."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The table that all nodes share: versions, bounds, audit events, and that copies of the machine keep it."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 
 import pytest

@@ -1,7 +1,5 @@
 """Snapshots: a machine restored from one continues exactly like the original."""
 
-from __future__ import annotations
-
 import threading
 
 import msgpack

@@ -3,8 +3,6 @@
 Tests each of its rules, and the index that finds due sessions.
 """
 
-from __future__ import annotations
-
 import gc
 
 import pytest

@@ -1,7 +1,5 @@
 """Compares the machine's answers with a table of the rules that this file states independently."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftstore.ownership.records import to_binding, to_session

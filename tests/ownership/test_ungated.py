@@ -1,7 +1,5 @@
 """The machine gives no node a client that a gateway without a gate may still serve. Here that gateway is node a."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftstore.members import Member

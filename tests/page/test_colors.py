@@ -1,7 +1,5 @@
 """The gateways' colors on the page are distinguishable, including for color-blind users."""
 
-from __future__ import annotations
-
 import math
 import re
 from importlib import resources

@@ -1,7 +1,5 @@
 """What the lanes of the page show: who owned a session, and when no node could act for it."""
 
-from __future__ import annotations
-
 from raftstore.manage.views import Unanswered
 from raftstore.page.lanes import Mark, Phase, TrailCache, lane
 from raftstore.page.leases import LeaseHistory

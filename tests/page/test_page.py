@@ -1,7 +1,5 @@
 """`raftstore page`: what its server returns, whom it refuses, and the page in a real browser."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

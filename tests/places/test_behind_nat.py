@@ -3,8 +3,6 @@
 No router lets its machine reach its own public address. The operator's desk reaches only the public ones.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -8,8 +8,6 @@ Measure on an idle machine. The first test of a file also pays for lazy imports 
 before you copy from it.
 """
 
-from __future__ import annotations
-
 import resource
 import time
 from collections import defaultdict

@@ -4,8 +4,6 @@
 belong to a step of .ci/deep, by their folder.
 """
 
-from __future__ import annotations
-
 import functools
 
 import pytest

@@ -5,8 +5,6 @@ those out. It runs them if files or folders are named, or if `-m` or `--part` se
 and `pytest -m slow` runs the rest.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from pathlib import Path

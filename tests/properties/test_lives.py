@@ -4,8 +4,6 @@ Two things must hold. No version or epoch of an id ever goes back. And no node b
 process that is unaware of its loss may still act for it.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from typing import Any

@@ -1,7 +1,5 @@
 """The ownership machine on random bytes: it never raises, follows its table, and gives the same result everywhere."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import random
@@ -163,7 +161,7 @@ def transcript(seed: int) -> str:
 def test_equal_input_gives_equal_bytes_in_every_process():
     """Runs ten thousand random operations in processes with different hash seeds."""
     code = f"import sys; sys.path.insert(0, {str(Path(raftstore.__file__).parent.parent)!r})\n"
-    code += Path(__file__).read_text().replace("from __future__ import annotations", "")
+    code += Path(__file__).read_text()
     code += "\nprint(transcript(7))\n"
     reported = set()
     for seed in ("0", "1"):

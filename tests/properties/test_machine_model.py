@@ -3,8 +3,6 @@
 The model shares no code with the machine. After every entry both must agree on every answer and every session.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

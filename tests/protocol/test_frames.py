@@ -1,7 +1,5 @@
 """Frames: it does not matter how the network splits a stream, and the decoder never buffers more than its bound."""
 
-from __future__ import annotations
-
 import struct
 import tracemalloc
 

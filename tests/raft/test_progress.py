@@ -1,7 +1,5 @@
 """How a leader tracks what each follower has (H2b)."""
 
-from __future__ import annotations
-
 from raftstore.raft.replication import PROBE, REPLICATE, Progress
 
 

@@ -1,7 +1,5 @@
 """A cluster that starts from a snapshot: who may lead it, and when."""
 
-from __future__ import annotations
-
 from raftstore.members import MapEntry, pack_map_entry
 from raftstore.raft.journal import NEW_MAP
 from tests.support.raft_cluster import Cluster, first_map

@@ -1,7 +1,5 @@
 """A sample placement, and a parser for its routing maps."""
 
-from __future__ import annotations
-
 import re
 
 from raftstore.routing import FORMS, Placement

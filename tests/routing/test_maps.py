@@ -1,7 +1,5 @@
 """Maps for load balancers: they route each session id to the node that it names."""
 
-from __future__ import annotations
-
 import random
 import re
 

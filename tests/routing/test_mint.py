@@ -1,7 +1,5 @@
 """Minted session ids, which name their node: their form, and ids that only look similar."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Callable

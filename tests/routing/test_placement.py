@@ -1,7 +1,5 @@
 """The preferred node of a session: every caller computes the same one, and weights decide how many a node gets."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections import Counter

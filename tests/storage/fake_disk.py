@@ -8,8 +8,6 @@ With `fail_at` the call of that number raises an OSError. A failed sync loses wh
 that can still be read until power is lost. `kill` ends the program, but not the machine.
 """
 
-from __future__ import annotations
-
 import errno
 import random
 from collections.abc import Mapping

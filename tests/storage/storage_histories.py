@@ -1,7 +1,5 @@
 """Runs operations on a data directory until power is lost, and checks its contents afterwards."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace

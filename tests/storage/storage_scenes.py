@@ -1,7 +1,5 @@
 """What the storage tests share: a store on a disk, with small segments and segment ids that repeat in every run."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

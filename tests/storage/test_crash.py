@@ -1,7 +1,5 @@
 """Cuts the power in every call of every operation. Nothing that was acknowledged may be lost or changed."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Random histories of a data directory, interrupted by power losses and kills. Nothing acknowledged may be lost."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from dataclasses import replace

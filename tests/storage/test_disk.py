@@ -1,7 +1,5 @@
 """What every disk must do, tested on the real one and on the fake one."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

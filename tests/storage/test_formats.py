@@ -1,7 +1,5 @@
 """A file from another release is reported as such, and nothing deletes or changes a file that it cannot read."""
 
-from __future__ import annotations
-
 import struct
 from pathlib import Path
 from zlib import crc32

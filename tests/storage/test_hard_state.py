@@ -1,7 +1,5 @@
 """The stored term and vote: there are two copies, so that no single fault loses them."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The identity file records a data directory's owner, its strategy, and the random number that identifies it."""
 
-from __future__ import annotations
-
 import random
 from zlib import crc32
 

@@ -1,7 +1,5 @@
 """Inspecting a data directory reports what is there and changes nothing."""
 
-from __future__ import annotations
-
 from raftstore.storage.inspect import BAD, NOTE, OK, StorageFinding, dump, verify
 from raftstore.storage.values import HardState
 from tests.storage.fake_disk import FakeDisk

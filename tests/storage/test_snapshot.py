@@ -1,7 +1,5 @@
 """Snapshots: how a node writes, checks and receives them, and what it does when one is damaged."""
 
-from __future__ import annotations
-
 import hashlib
 
 import pytest

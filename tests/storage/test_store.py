@@ -1,7 +1,5 @@
 """The data directory as a whole: who owns it, who may use it, and what happens when the disk fails."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

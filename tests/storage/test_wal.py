@@ -1,7 +1,5 @@
 """The write-ahead log: it returns what was synced, truncates torn writes and refuses damage."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

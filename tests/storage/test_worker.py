@@ -1,7 +1,5 @@
 """The storage worker: it does jobs in order, syncs them together, and reports them only when they are durable."""
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Callable, Iterator

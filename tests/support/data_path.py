@@ -4,8 +4,6 @@ A client's packets pass at a gateway if the client is in its data path and its g
 believes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

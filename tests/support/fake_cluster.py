@@ -1,7 +1,5 @@
 """A cluster of fake nodes behind real API servers, which run in another thread, and the command line to query them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

@@ -1,7 +1,5 @@
 """A node for tests of the API and its clients. It keeps sessions in a dict, fails on request and records its calls."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from typing import Any

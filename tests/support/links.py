@@ -1,7 +1,5 @@
 """A small cluster of links on loopback, with real certificates."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

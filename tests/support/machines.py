@@ -4,8 +4,6 @@
 instead of raising, so that a test reports everything that is wrong at once.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any

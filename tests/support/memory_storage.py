@@ -1,7 +1,5 @@
 """A clock and a disk for the in-memory Raft cluster. The test decides what is durable, and a crash loses the rest."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import deque
 from collections.abc import Callable, Sequence

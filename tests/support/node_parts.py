@@ -1,7 +1,5 @@
 """Parts of one node without a cluster: a clock that the test advances, and a replica whose entries the test creates."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any

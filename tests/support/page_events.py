@@ -1,7 +1,5 @@
 """Audit events for the page tests."""
 
-from __future__ import annotations
-
 from typing import Any
 
 T0 = 1_800_000_000_000

@@ -4,8 +4,6 @@ A node's imports take half a second of CPU time. The tests start hundreds of nod
 would take minutes longer. A copy is a separate process, which can be killed and frozen like any other.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import ctypes

@@ -4,8 +4,6 @@ It uses only the ports of `raftstore.raft` and the names that a node exposes. Ea
 production sends and passes the same outbox. A crash loses everything that was not durable.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Shorthands for Raft messages, and a single member that receives them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from hashlib import sha256
 from typing import Any

@@ -6,8 +6,6 @@ replaced by empty ones, and old ones come back. Members are added and removed, a
 checker verifies the five properties of figure 3 of the Raft paper, and that nothing acknowledged may be lost.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """A real API server in front of a fake node, and simple ways to send it requests."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Callable, Coroutine

@@ -1,7 +1,5 @@
 """Complete statuses of a healthy node, in which a test names only the keys that matter to it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftstore.config.timings import DEDICATED

@@ -5,8 +5,6 @@ paused, its clock keeps running but none of its code runs. At every event the wo
 if it is paused. The test fails immediately if one session has two owners at the same instant.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path

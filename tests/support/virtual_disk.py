@@ -4,8 +4,6 @@ It holds a log, a hard state and a snapshot, and replaces `raftstore.storage` an
 snapshots (`SnapshotStore`). Jobs become durable in order, about `sync_ms` after the last one.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 from collections.abc import Callable, Sequence

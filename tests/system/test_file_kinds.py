@@ -1,7 +1,5 @@
 """Every reader of a user's text file identifies a file of the wrong type."""
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import io

@@ -1,7 +1,5 @@
 """Runs the link tests on asyncio's event loop and on uvloop, and fails those that leave an unhandled error."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Nothing that a peer, an unauthenticated client or the host does has unbounded cost, and the node recovers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

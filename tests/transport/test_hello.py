@@ -1,7 +1,5 @@
 """The hello that opens a link: any bytes give a hello or a refusal, and each disagreement has its own reason."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import deepcopy
 from dataclasses import replace

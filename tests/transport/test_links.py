@@ -1,7 +1,5 @@
 """The life cycle of a link: it opens, carries messages in order, closes and reconnects. On asyncio and uvloop."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Links follow the cluster map: who is connected, who dials whom, and what a node learns when it is removed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

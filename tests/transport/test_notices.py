@@ -1,7 +1,5 @@
 """What a node logs about links and unauthenticated peers: each problem once, and a bounded number of lines."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

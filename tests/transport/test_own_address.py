@@ -1,7 +1,5 @@
 """A node follows its own address, which may come late, change, vanish or be loopback. Each test has its own network."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import socket

@@ -1,7 +1,5 @@
 """Who can tell a node that its cluster was replaced, and who cannot."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A node closes and counts unauthenticated connections. If nodes disagree, both sides log why."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

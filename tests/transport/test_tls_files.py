@@ -1,7 +1,5 @@
 """Certificates: each is made for one purpose, and an error about an unusable file says what to do."""
 
-from __future__ import annotations
-
 import logging
 import math
 import os

@@ -5,8 +5,6 @@
 The gateways' nodes never run, so the tests decide which gateway serves the client and which holds the virtual IP.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Polls a running gateway's API until a condition holds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A stock client with everything that an entry can specify."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from jepsen_like.tunnel.user import SERVER, received, udp

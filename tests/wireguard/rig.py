@@ -1,7 +1,5 @@
 """Gateways whose nodes never run, in network namespaces that disappear with this process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -1,7 +1,5 @@
 """Three gateways, each a `raftstore run` in a network namespace. A stock client keeps working when its gateway dies."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """The systems that the benchmark compares, by name, in the order in which they take turns."""
 
-from __future__ import annotations
-
 from jepsen_like.bench.peers.base import Peer
 from jepsen_like.bench.peers.etcd import Etcd
 from jepsen_like.bench.peers.raftstore import RaftstoreEmbedded, RaftstoreHost, RaftstoreHttp, RaftstoreWorker

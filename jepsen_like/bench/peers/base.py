@@ -3,8 +3,6 @@
 The node runs either next to its caller process or inside it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -4,8 +4,6 @@ There are two clients. aetcd is what a Python user would choose, and some peers 
 is a minimal client, so that the server is measured rather than the client.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib.util
 import re

@@ -3,8 +3,6 @@
 It uses mutual TLS, syncs every write and keeps its audit trail, as in production.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path

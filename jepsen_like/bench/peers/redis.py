@@ -3,8 +3,6 @@
 This is not consensus. When the master dies, it is a matter of luck which acknowledged changes survive.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -3,8 +3,6 @@
 The comparison shows what raftstore's changes to it cost or gain.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from importlib.metadata import version
 from pathlib import Path

@@ -3,8 +3,6 @@
 A session has an id of 32 characters, a version, and about STATE_BYTES of state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Protocol, runtime_checkable
 

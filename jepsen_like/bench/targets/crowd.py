@@ -4,8 +4,6 @@ The server is a worker, or embeds its node. Its clients are tasks in the same pr
 because they share the CPUs with the nodes. Times are nanoseconds of CLOCK_BOOTTIME, which all processes share.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

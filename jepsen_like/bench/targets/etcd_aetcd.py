@@ -1,7 +1,5 @@
 """etcd through aetcd, the asyncio client that a Python user would choose."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -5,8 +5,6 @@ and nothing has to be deleted. A roam is a read and two commits: the new server 
 and then commits the change together with its answer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterable, Mapping
 from typing import Any

@@ -5,8 +5,6 @@ key `servers/NAME` exists as long as that lease. A session is one key, whose val
 That key is not attached to the lease, because the state must outlive a server that fails.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Coroutine, Mapping

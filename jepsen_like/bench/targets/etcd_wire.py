@@ -1,7 +1,5 @@
 """etcd with as little client code as possible. Its gRPC messages are small, and are encoded here by hand."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Mapping
 from typing import Any

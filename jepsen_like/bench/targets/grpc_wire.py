@@ -8,8 +8,6 @@ The formats are in RFC 9113 (frames and flow control), in RFC 7541 (headers), an
 HTTP/2.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections import deque

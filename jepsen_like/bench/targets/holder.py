@@ -3,8 +3,6 @@
 Unlike a `Crowd`, its clients do not reconnect on their own, so an event causes no other work than its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any

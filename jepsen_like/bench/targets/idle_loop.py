@@ -3,8 +3,6 @@
 How late its timer fires shows what the machine alone does to a loop while other processes compete for its CPUs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

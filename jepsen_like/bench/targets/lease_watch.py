@@ -5,8 +5,6 @@ node stalled. A renewal needs a majority, so the cause of a close call may lie i
 the notes of all nodes. Times are nanoseconds of CLOCK_BOOTTIME, which all processes of a machine share.
 """
 
-from __future__ import annotations
-
 import gc
 import heapq
 import math

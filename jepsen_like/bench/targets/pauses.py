@@ -1,7 +1,5 @@
 """Measures the longest pause of an event loop, and the longest garbage collection in its process."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading

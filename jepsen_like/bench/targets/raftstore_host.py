@@ -3,8 +3,6 @@
 The last release runs this too (`--beside`), so it uses only names that both have.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """raftstore through its HTTP API. The node is `raftstore run` in another process, and its client is here."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ The callers keep only the version of each session, in four bytes. That memory is
 so whatever the process grows by belongs to the node. The garbage collector is set as in `raftstore run`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from array import array

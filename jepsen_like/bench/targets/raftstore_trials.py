@@ -4,8 +4,6 @@ Every caller reattaches a session of its own in a loop, whatever the result. Its
 nanoseconds of CLOCK_BOOTTIME, which all processes of a machine share.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import uuid

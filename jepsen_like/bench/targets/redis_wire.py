@@ -4,8 +4,6 @@ A transition is a script that compares and sets; one WAIT after all of a turn's 
 answered before it. WAIT says that a replica has received them, not that it has synced them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ It writes a journal and never syncs it. Its own thread does all the work; answer
 batches. It has no linearizable read: a read goes through the log, which is the only option for its users.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Mapping

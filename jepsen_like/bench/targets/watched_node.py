@@ -1,7 +1,5 @@
 """A node that serves workers as `raftstore run` does, and measures the pauses of its own event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import time

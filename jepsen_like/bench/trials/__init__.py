@@ -1,7 +1,5 @@
 """The trials by name, in the order in which they are run, and their sizes."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping
 from typing import Any

@@ -3,8 +3,6 @@
 A trial returns detailed figures and findings. A finding is one measured value, which the output shows.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol

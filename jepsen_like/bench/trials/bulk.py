@@ -4,8 +4,6 @@ The trial `scale` measures both under full load. These two measure them in isola
 release.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Explains what delayed the slowest renewals of a run, from each node's records (`targets/lease_watch.py`)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any

@@ -4,8 +4,6 @@ Every wait has a bound. If something does not happen in time, the trial fails wi
 for.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence

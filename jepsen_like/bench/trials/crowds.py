@@ -1,7 +1,5 @@
 """The server processes of a trial with many clients. `targets/crowd.py` runs in each."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Measures the CPU time of an idle fleet: `raftstore run` on five voters and many learners, with the default timing."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ work, because it varies by far more than the gate costs. The links alternate in 
 affects all of them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import statistics

@@ -3,8 +3,6 @@
 Findings exist for specific client counts. The table shows all that were measured.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 

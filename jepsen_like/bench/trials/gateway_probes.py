@@ -4,8 +4,6 @@ A site with probes and one without run at the same time, so both see the same ma
 them is the cost. Both are measured for the same duration, and have no clients.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import time

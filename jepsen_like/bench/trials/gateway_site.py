@@ -7,8 +7,6 @@ initiation, which an `AnsweringCrowd` answers. No namespace has a route that lea
 The file names no `Endpoint`, because gateways would dial those forever, and never be idle.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

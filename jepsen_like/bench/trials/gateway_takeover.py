@@ -5,8 +5,6 @@ the lost gateway and keeps sending in it, and is *served* when the inside host a
 others are idle, and are done when they receive an authenticated packet from it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Collection

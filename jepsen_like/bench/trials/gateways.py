@@ -4,8 +4,6 @@ Each mode and each number of clients gets three new gateways, which `gateway_sit
 imported, because all other measurements need them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

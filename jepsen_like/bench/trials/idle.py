@@ -5,8 +5,6 @@ requests. The trial also reports how often the threads wake up. On a virtual mac
 few instructions that follow, so this number is what can be improved.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Measures how long a node's event loop pauses when a large worker dies, and another one inherits its sessions."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass

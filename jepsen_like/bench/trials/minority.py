@@ -8,8 +8,6 @@ There are two loads: a steady stream of callers that come to an idle node, and c
 load before the loss and continue afterwards. Each is tried with a leader and with a follower.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Small calculations that trials share: quantiles of a few values, and whether something grew."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Sequence

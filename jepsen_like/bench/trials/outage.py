@@ -14,8 +14,6 @@ Two small errors remain: a millisecond of rounding, and the time of about one co
 dead node was the leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass

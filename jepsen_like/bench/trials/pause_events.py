@@ -1,7 +1,5 @@
 """The ordinary events that the `pauses` trial causes. Each gets a new cluster, and may measure several steps."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

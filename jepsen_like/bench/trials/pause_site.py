@@ -1,7 +1,5 @@
 """The cluster in which the `pauses` trial causes one event, and the measurement of its nodes' loops."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

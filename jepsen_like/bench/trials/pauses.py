@@ -3,8 +3,6 @@
 A turn is measured in the CPU time of the loop's thread, which other load on the machine does not stretch.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

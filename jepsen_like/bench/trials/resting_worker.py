@@ -1,7 +1,5 @@
 """Measures the CPU time of a worker that only holds sessions, and of its node, which keeps them alive."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path

@@ -3,8 +3,6 @@
 Three embedded nodes talk through proxies whose delay is so long that CPU and disk time hardly count.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

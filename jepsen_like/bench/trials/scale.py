@@ -15,8 +15,6 @@ stall is compared with the same load without a snapshot, and with an idle loop i
 under a light load. `scale_findings.py` summarizes the results.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import statistics

@@ -1,7 +1,5 @@
 """Turns the results of the trial `scale` into findings."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -16,8 +16,6 @@ and then it shrinks again. That is not a leak, but it would look like one here, 
 times as often.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 from collections.abc import Mapping, Sequence

@@ -5,8 +5,6 @@ disturb. Every client that is refused or dropped retries with a back-off, as `ta
 surviving process measures its own longest pause, which shows how close it came to dropping its clients.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import statistics

@@ -1,7 +1,5 @@
 """Runs a trial for this installation and for each `--beside` installation in turn."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Drives one client through its probe, and polls which node owns its session and which one serves it."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The processes of the user's three nodes, and their faults."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The user's two command lines: one starts a node, the other a client."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

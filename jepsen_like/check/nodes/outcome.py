@@ -1,7 +1,5 @@
 """Formats the result of a node check as text, and writes the files from which the report is built."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 The words `yes`, `no` and `wrong:` may have any case. A byte order mark and surrounding white space are ignored.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

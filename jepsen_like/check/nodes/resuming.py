@@ -7,8 +7,6 @@ A probe may also answer early because the process has closed the connection. Tha
 it was read, because nothing can follow the close.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """One check of the user's nodes from start to verdict: the processes, the clients, and waiting for service."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -10,8 +10,6 @@ A step can miss its purpose, especially on a busy machine: no node takes over in
 a mistake comes too late. The first round repeats such a step. If it misses every time, there is no verdict.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

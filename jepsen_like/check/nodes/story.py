@@ -15,8 +15,6 @@ Linearizable reads of the session alternate with answered pings (pongs), and the
 None of these depends on timing. A busy machine can hide a bug, but cannot fail a correct node.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from jepsen_like.check.findings import REMOVAL_LEASES, Finding

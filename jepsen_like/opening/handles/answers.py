@@ -1,7 +1,5 @@
 """Scenes of what a host tells its program and its operator: listings, bad arguments, promises and the audit trail."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Awaitable

@@ -4,8 +4,6 @@ The cluster's timers run on that clock, and each entry of the log has a time. So
 slow the machine is.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

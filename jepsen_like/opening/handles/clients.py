@@ -1,7 +1,5 @@
 """The client of one session: its calls, and what must hold for each of its handles."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Awaitable, Callable

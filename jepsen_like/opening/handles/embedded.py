@@ -3,8 +3,6 @@
 It has a `Node` and a `SessionHost`, as the README's program does. Only its API differs, which can cut the node off.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import AsyncExitStack, suppress

@@ -1,7 +1,5 @@
 """Scenes in which a session ends while its node and its server are healthy."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterable

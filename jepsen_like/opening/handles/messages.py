@@ -4,8 +4,6 @@ A request has an `id`, the name of a `command`, and its `arguments`. The answer 
 or a `refusal`. All times are from `time.monotonic()`, which the processes of a machine share.
 """
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Scenes in which a session gets its next handle, or its server forks. Nothing fails but a release."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from jepsen_like.opening.handles.clients import PROOFS, SLOW_RELEASE_S, WAYS, Client, NewProof, Way, outcome_of

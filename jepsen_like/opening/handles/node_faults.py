@@ -3,8 +3,6 @@
 All that waits for a lost node's lease waits for the same one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Sequence

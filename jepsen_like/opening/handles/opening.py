@@ -10,8 +10,6 @@ The timers last a few seconds, and scenes read them from the cluster's own clock
 short, one that is too long, and one that never fires.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -5,8 +5,6 @@ a socket, over which it gets the requests of `messages.py`. Each names a public 
 its handles, as a server does for each packet.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

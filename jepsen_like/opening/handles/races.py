@@ -5,8 +5,6 @@ calls have begun in time. It holds the session up, and lets each racer's server 
 sent. A node answers in order, so if that read still shows the old session, the reconnect has found it too.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple

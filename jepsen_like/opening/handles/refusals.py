@@ -1,7 +1,5 @@
 """Scenes with a login or a reconnect that must be refused. Each refusal must also leave the live handle alone."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from jepsen_like.opening.handles.clients import PROOFS, Client, NewProof, Proof, outcome_of

@@ -1,7 +1,5 @@
 """Scenes of `on_release` and `on_arrival` that need the cluster of `timers.py`: its options, or its short TTL."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

@@ -6,8 +6,6 @@ accuses, it looks at each server's *canary*, a handle that nothing but a lapse m
 an election, the take has missed. So the cluster's own claims can cause another take, but never a pass.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import time

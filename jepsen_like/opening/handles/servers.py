@@ -1,7 +1,5 @@
 """Steers a server: a process that runs `puppet.py`, as a worker or with an embedded node."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """A cluster of the opening: three nodes, and the servers that all its scenes share."""
 
-from __future__ import annotations
-
 import itertools
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence

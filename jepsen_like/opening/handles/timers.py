@@ -3,8 +3,6 @@
 `home` is embedded there and `second` is a worker, so each scene that involves a host is played with both.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

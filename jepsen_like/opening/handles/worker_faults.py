@@ -1,7 +1,5 @@
 """Scenes in which a worker is paused, killed or stopped, while its node is healthy."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from jepsen_like.opening.handles.clients import SLOW_RELEASE_S, WAYS, Client, Way

@@ -1,7 +1,5 @@
 """Scenes that read the audit files from outside the nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections import Counter, defaultdict

@@ -3,8 +3,6 @@
 A scene works on sessions of its own, one call after another, so it knows what every answer must show.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Scenes without faults: who may change a session, at which version, and with which nonce."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import Any

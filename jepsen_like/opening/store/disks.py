@@ -1,7 +1,5 @@
 """Scenes about the nodes' disks. The shim in each process sees its syncs, and makes them slow or fail."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Scenes without faults in which sessions end: by their TTL, or on request."""
 
-from __future__ import annotations
-
 import asyncio
 
 from jepsen_like.opening.scenes import Missed, Take, together

@@ -1,7 +1,5 @@
 """Scenes without faults in which an owner hands sessions over."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

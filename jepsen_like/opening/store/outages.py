@@ -1,7 +1,5 @@
 """Scenes in which an owner is cut off or paused."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

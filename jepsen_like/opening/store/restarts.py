@@ -1,7 +1,5 @@
 """Scenes in which nodes are killed or shut down, and start again."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

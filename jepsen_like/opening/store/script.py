@@ -1,7 +1,5 @@
 """All scenes of `test` in their order, with their rules and the faults that they need."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from jepsen_like.cluster.faulty import FaultyCluster

@@ -1,7 +1,5 @@
 """The cluster on which the scenes of `test` play, and the faults that they may inject."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The scene of the sticky strategy, which needs a small cluster of its own. Its nodes open no port."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable
 

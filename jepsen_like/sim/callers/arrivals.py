@@ -4,8 +4,6 @@ A client roams while its requests are in flight, so increasing nonces reach seve
 network delivers one request to two nodes. A client retransmits its last request, and an attacker replays an old one.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -5,8 +5,6 @@ some send concurrent requests. A node sends a packet for a session if `owns()` i
 records the packet with its epoch.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

@@ -5,8 +5,6 @@ operators from assigning the same address twice. If entries are large enough, so
 guests at a time than an ordinary change can hold.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from random import Random

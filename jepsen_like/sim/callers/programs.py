@@ -8,8 +8,6 @@ Each node also has a resident: a client that never sends another request, so onl
 outage. At the end, every session bound at a member must be served there, and no other session may be served.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import suppress

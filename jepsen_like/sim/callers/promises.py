@@ -5,8 +5,6 @@ that time from before its request. `watch` checks that no other process owns the
 time, and `hosts/state_watch.py` that no handle begins in it.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from jepsen_like.sim.callers.load import SimLoad

@@ -3,8 +3,6 @@
 A test checks that the page matches the body of `follow_recipe` line by line, so change both together.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable

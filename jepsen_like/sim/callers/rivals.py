@@ -6,8 +6,6 @@ These callers pick their moment by inspecting the nodes, which no real caller co
 requests, and the history records the results like any others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

@@ -3,8 +3,6 @@
 Like `losses.py`, it reads the leases and the timestamp of each entry, and ignores the product's own conclusions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raftstore.ownership import StateMachine

@@ -3,8 +3,6 @@
 Simulated connections have no TLS, so a certificate is just the start of its validity period, in Unix seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raftstore.members import ClusterMap

@@ -4,8 +4,6 @@ It binds to all addresses, so it dials its peers, but nobody dials it. It shares
 No caller uses it. Whatever it owns or leads is checked against all other processes.
 """
 
-from __future__ import annotations
-
 from copy import deepcopy
 from functools import partial
 from random import Random

@@ -3,8 +3,6 @@
 Such a node would stop for good once a leader replaced that entry. Few runs replace one, but every start can be checked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ Lease renewals produce no audit event, so only an observer of every log entry ca
 observer reads the leases and the timestamp of each entry, and ignores the product's own conclusions about a loss.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, NamedTuple

@@ -5,8 +5,6 @@ during faults, and it is impossible to predict whether a map in some log will ta
 lost only if the rest form a majority under each of those maps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from raftstore.members import ClusterMap

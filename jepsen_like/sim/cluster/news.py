@@ -4,8 +4,6 @@ A program knows when it gives a session up, and learns of a binding from the cal
 `on_fenced` or `on_assigned`. `watch.Tracker` reports the changes, and `process` reports the callbacks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator
 
 

@@ -7,8 +7,6 @@ node's own table. The history gets this event, which also names the `cluster` an
               session ends if the offer `is_for_end`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftstore import IS_COMPILED

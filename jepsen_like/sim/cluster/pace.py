@@ -5,8 +5,6 @@ The wait for the owner of an ended session is measured in cluster time, excludin
 creation, plus the allowed drift.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ A `Tracker` follows the sessions that one process owns and turns them into exact
 compares each interval with those of all other processes as soon as it starts or grows.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from itertools import chain, repeat

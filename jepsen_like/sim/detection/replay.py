@@ -3,8 +3,6 @@
 A run finds a defect if a check that the defect names fails, and the same run passes without the defect.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import time
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Faults in what gateways depend on, mostly on all gateways at the same time. These are scenes of calm runs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

@@ -3,8 +3,6 @@
 A node whose certificate is revoked is isolated until it gets a new one.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from jepsen_like.sim.cluster.process import SimMachine

@@ -11,8 +11,6 @@ assumed: the clone runs until it stops by itself, and the original is often rest
 A node that holds the only seat is not cloned, because its copy would lead without asking anyone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from random import Random

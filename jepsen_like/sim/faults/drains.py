@@ -4,8 +4,6 @@
 - After an undrain, the only sessions that still leave are those whose release had already started.
 """
 
-from __future__ import annotations
-
 from jepsen_like.sim.cluster.process import Process
 from jepsen_like.sim.cluster.world import World
 from raftstore.ownership.events import Event, event_as_dict

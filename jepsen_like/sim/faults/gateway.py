@@ -1,7 +1,5 @@
 """The scenes of calm runs: routine work and minor faults, which must not break any other client's tunnel."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import permutations
 from random import Random

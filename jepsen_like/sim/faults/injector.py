@@ -5,8 +5,6 @@ critical for consensus: for example, a new leader goes silent before all others 
 right after voting.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import NamedTuple
 

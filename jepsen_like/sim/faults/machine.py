@@ -3,8 +3,6 @@
 None of these faults makes a majority forget what it promised.
 """
 
-from __future__ import annotations
-
 import os
 from random import Random
 

@@ -8,8 +8,6 @@ Operators know which disks are lost. They never request a membership whose survi
 no cluster could survive that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

@@ -3,8 +3,6 @@
 In calm runs these are scenes. In other runs they occur alongside all the other faults.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

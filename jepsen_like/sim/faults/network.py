@@ -1,7 +1,5 @@
 """The lifecycle of a fault, and the network faults: partitions, delays and broken connections."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from random import Random
 

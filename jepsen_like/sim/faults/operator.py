@@ -3,8 +3,6 @@
 See `members.py` for actions on the whole cluster.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 from typing import Any

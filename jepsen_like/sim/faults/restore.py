@@ -11,8 +11,6 @@ Allowed by docs/concepts/never-two.md, "Assumptions": "Operators meet the condit
 a takeover from a gateway without a gate, and before a restore."
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from pathlib import Path
 from random import Random

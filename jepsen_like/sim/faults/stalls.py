@@ -1,7 +1,5 @@
 """Stalls all disks at the same time. With a short lease, no node may lose its lease and no client a packet."""
 
-from __future__ import annotations
-
 from random import Random
 
 from jepsen_like.sim.cluster.process import Process, SimMachine

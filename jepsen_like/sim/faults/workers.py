@@ -4,8 +4,6 @@ Workers are paused, killed and reloaded, read slowly, lose their connections, an
 workers each have their own options, also pause together with their node, and crash soon after they start.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from jepsen_like.sim.cluster.process import Process, SimMachine

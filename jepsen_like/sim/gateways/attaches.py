@@ -4,8 +4,6 @@ Each call has a unique name, which appears in the audit events of its steps. Whe
 event names only the requesting node. In that case at least one call on that node must not have been refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

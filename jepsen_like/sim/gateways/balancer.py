@@ -1,7 +1,5 @@
 """A load balancer that spreads clients over the gateways that pass its health check, or over all if none passes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from hashlib import blake2b
 from random import Random

@@ -17,8 +17,6 @@ Two rules apply only to calm runs, because in other runs any fault can delay a r
   its clients when its lease expires, so the sessions of clients that do not return also expire.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -10,8 +10,6 @@
 `service.py` checks that the virtual IP does move when that would help.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from jepsen_like.sim.cluster.world import World

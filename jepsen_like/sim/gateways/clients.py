@@ -6,8 +6,6 @@ packets reach. If the operators have removed every client, a final one is added:
 before it was due to be served, and then the run would have tested nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from random import Random

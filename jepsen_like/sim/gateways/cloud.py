@@ -4,8 +4,6 @@ A request cannot be recalled once it has left the machine. It takes effect even 
 received an error, been paused or died.
 """
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

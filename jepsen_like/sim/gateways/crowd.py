@@ -1,7 +1,5 @@
 """The clients of a calm run with `Gateway`. There may be hundreds, all added at the start."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

@@ -9,8 +9,6 @@
 `service.py` checks that clients do leave a gateway that receives no packets.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any

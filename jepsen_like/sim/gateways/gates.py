@@ -10,8 +10,6 @@ A gateway needs a few polls and two kernel changes to open the gate. After that,
 - Several callers have requested the release of one client, and the programs for one client run sequentially.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from jepsen_like.sim.cluster.process import Process

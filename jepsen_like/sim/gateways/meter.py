@@ -1,7 +1,5 @@
 """Measures whether a simulated kernel's clients get responses, as the WireGuard gateway does with byte counters."""
 
-from __future__ import annotations
-
 from jepsen_like.sim.machine.kernel import Kernel
 from jepsen_like.sim.machine.virtual_time import MS
 from raftstore.gateway.traffic import Traffic

@@ -7,8 +7,6 @@
 - A drained gateway fails the health check. In calm runs, its drain never pushes away a client whose tunnel works there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable
 from contextlib import suppress
 from typing import Any, NamedTuple

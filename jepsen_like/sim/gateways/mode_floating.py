@@ -13,8 +13,6 @@
 - In calm runs, a takeover assigns each client to the owner of the virtual IP.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Mapping

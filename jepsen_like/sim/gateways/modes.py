@@ -10,8 +10,6 @@ The checks observe a gateway's calls to its node and its data path. Each mode ad
 - In calm runs, a gateway never releases a client that it still owns, even during a drain, unless a program has failed.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Hashable, Iterable
 from typing import Any

@@ -11,8 +11,6 @@ Two more rules ensure that health checks do no harm when they cannot help:
 - A gateway whose data path is merely busy considers itself healthy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from jepsen_like.sim.cluster.process import Process

@@ -8,8 +8,6 @@
 - A device works while its gate is open. Like the kernel, it outlives the gateway's process.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto

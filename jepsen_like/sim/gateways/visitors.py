@@ -4,8 +4,6 @@ A calm run also has residents, which stay connected and reconnect if their VPN d
 be served by a gateway.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from contextlib import suppress

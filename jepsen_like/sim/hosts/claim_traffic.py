@@ -6,8 +6,6 @@ faults of the run supply the sessions whose owner is dead or cut off.
 Up to three claims race for one id. It may be free, live, detached, frozen, held by a dead owner, or just ended.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from jepsen_like.sim.cluster.world import World

@@ -1,7 +1,5 @@
 """Records what only a node sees of a call of `end`: which life it finds, and whom it asks. See `checkers/ends.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial

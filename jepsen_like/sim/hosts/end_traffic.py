@@ -5,8 +5,6 @@ operators call `end` at random nodes, while the client may roam or log in again.
 Servers list the sessions meanwhile, as they do before a ban. `checkers/listings.py` judges that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 

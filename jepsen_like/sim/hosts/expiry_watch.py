@@ -3,8 +3,6 @@
 `checkers/lifetimes.py` decides whether the node should have.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

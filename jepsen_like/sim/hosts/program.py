@@ -4,8 +4,6 @@ It polls its handles after every event in its process. Whenever any server gets 
 same instant, so the history shows two live handles however briefly they overlap.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections import Counter

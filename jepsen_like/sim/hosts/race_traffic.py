@@ -7,8 +7,6 @@ reconnect, which must not mistake that for a rival.
 A round starts about once a second. Its reconnects have counters, tokens or both.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

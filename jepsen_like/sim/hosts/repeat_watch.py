@@ -1,7 +1,5 @@
 """Checks during the run that a node backs off when it repeats a failed `on_release` on its own."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from jepsen_like.sim.cluster.process import Process

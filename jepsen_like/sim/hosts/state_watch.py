@@ -3,8 +3,6 @@
 It also checks that no handle begins while a `promise` for its session is valid.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from jepsen_like.sim.cluster.process import Process

@@ -7,8 +7,6 @@
 `World.reached` counts the comparisons, under the names below. Each exemption quotes the manual.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -6,8 +6,6 @@ client from handle to handle, and a reader watches the value meanwhile. Other pr
 A stream saves every 15 ms for up to four seconds. Some reconnects of such a run have `if_unchanged`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from random import Random
 

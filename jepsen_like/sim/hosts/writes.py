@@ -4,8 +4,6 @@ A plain server makes one call and waits for it. A varied one behaves like a pack
 it starts several saves as tasks, cancels some, and gives others little time. It also repeats a logout that failed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

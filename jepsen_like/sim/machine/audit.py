@@ -4,8 +4,6 @@ Scheduler events replace the writer thread. Everything else is production code: 
 after a failure, and where the trail resumes after a crash.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -7,8 +7,6 @@ all packets once the last known lease has expired.
 No two gateways may carry the same session behind open gates. `DataPaths` checks this whenever one starts carrying it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from jepsen_like.sim.machine.virtual_time import SimClock

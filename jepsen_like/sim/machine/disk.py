@@ -6,8 +6,6 @@ Any part of the other writes may survive, torn at any point. A failed sync loses
 durable, although that data remains readable.
 """
 
-from __future__ import annotations
-
 import errno
 import posixpath
 from collections import deque

@@ -7,8 +7,6 @@ no client without a session, so it also fails if the comparison with the VPN's l
 One assumption is not checked: the programs exit with the process that started them, as they do under systemd.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

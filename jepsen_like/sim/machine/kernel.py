@@ -7,8 +7,6 @@ One assumption is not checked: before a node without a gate is started on anothe
 old kernel. Nothing in the product can do that.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import sys

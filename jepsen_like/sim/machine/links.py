@@ -9,8 +9,6 @@ Before a node accepts a member's process that it has not admitted last, it probe
 code decides on the answers. Only a claim from another machine waits for its probe, so that a restart takes no time.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial

@@ -4,8 +4,6 @@ Two disks build on this module. The simulator's disk takes virtual time (`disk.p
 loses power during a chosen call. Each decides when a change fails and when a sync completes.
 """
 
-from __future__ import annotations
-
 import errno
 import posixpath
 from abc import ABC, abstractmethod

@@ -4,8 +4,6 @@ A cut separates directed pairs of machines. Data sent into a cut is held, becaus
 the cut is healed, unless the connection closes first. `links` decides who connects to whom.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from random import Random
 from typing import Protocol

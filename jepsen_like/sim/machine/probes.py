@@ -1,7 +1,5 @@
 """The probe with which a node asks which process answers at a member's address (`transport.duplicates`)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

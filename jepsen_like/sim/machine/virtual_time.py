@@ -4,8 +4,6 @@ Only the scheduler advances time. Every event belongs either to one process or t
 process never run. The events of a paused process run, in their original order, when it resumes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import inspect

@@ -24,8 +24,6 @@ guarantee, whatever happens, so the simulator cannot detect it. These rules have
   has applied the entry itself. `tests/core/test_core.py` covers it.
 """
 
-from __future__ import annotations
-
 from jepsen_like.sim.mutants.attach import ATTACH_MUTANTS
 from jepsen_like.sim.mutants.clones import CLONE_MUTANTS
 from jepsen_like.sim.mutants.gateway import GATEWAY_MUTANTS

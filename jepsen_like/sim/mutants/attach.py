@@ -1,7 +1,5 @@
 """Defects in `attach`. Each removes one of the rules that `checkers/attach_rules.py` checks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from jepsen_like.sim.patching import Defect, Mutant, attribute, several

@@ -1,7 +1,5 @@
 """Defects in the refusal of a second process with a member's id."""
 
-from __future__ import annotations
-
 from jepsen_like.sim.patching import Defect, attribute, edit
 from raftstore.core.core import Core
 from raftstore.transport.hello import why_duplicate

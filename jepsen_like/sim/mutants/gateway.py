@@ -1,7 +1,5 @@
 """Defects in the gateway. They require `--workload gateway`, in which the nodes are real gateways."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from unittest.mock import ANY

@@ -1,7 +1,5 @@
 """Defects in the way from a release to its `take`, and in the epochs and tokens that go with it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from jepsen_like.sim.patching import Defect, attribute, edit, several

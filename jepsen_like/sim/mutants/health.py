@@ -1,7 +1,5 @@
 """Defects in how health ranks gateways. They require `--workload gateway` and the matching mode."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from jepsen_like.sim.patching import Defect, attribute, several

@@ -1,7 +1,5 @@
 """Defects in leader placement in the `floating` mode. Each has a schedule of the same name."""
 
-from __future__ import annotations
-
 from jepsen_like.sim.patching import Defect, attribute
 from raftstore.core.leadership import Leadership
 

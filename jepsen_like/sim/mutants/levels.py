@@ -1,7 +1,5 @@
 """Defects in the rise of the protocol level. Each removes one rule of `raftstore/core/levels.py`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from jepsen_like.sim.patching import Defect, Mutant, attribute, edit, several

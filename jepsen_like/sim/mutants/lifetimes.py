@@ -1,7 +1,5 @@
 """Defects in how long a session lasts, and in when the id of a lost owner becomes free."""
 
-from __future__ import annotations
-
 from jepsen_like.sim.patching import Defect, attribute, edit
 from raftstore.node.handles.holder import HandleHolder
 from raftstore.node.handles.login import FirstLogin

@@ -1,7 +1,5 @@
 """Defects in cluster map changes. Each removes one rule that `raftstore.members` or its users follow."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from jepsen_like.sim.patching import Defect, attribute, edit, several

@@ -1,7 +1,5 @@
 """Defects in the `floating` and `balanced` modes. They require `--workload gateway` and the matching mode."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Any

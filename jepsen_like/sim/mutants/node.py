@@ -1,7 +1,5 @@
 """Defects in the node: leases, cluster time, results for callers, ownership and operator actions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from jepsen_like.sim.patching import Defect, attribute, edit, several

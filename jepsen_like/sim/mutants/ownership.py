@@ -1,7 +1,5 @@
 """Defects in the ownership state machine, which decides who may do what to a session."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

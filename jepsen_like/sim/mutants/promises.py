@@ -1,7 +1,5 @@
 """Defects that let a handle and a caller of `promise` get in each other's way."""
 
-from __future__ import annotations
-
 from jepsen_like.sim.patching import Defect, attribute, edit
 from raftstore.node.serving.promises import Promises
 

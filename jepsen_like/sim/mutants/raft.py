@@ -1,7 +1,5 @@
 """Defects in consensus. Where possible, each removes one safeguard that `HardenedSyncObj` adds."""
 
-from __future__ import annotations
-
 from jepsen_like.sim.patching import Defect, edit, several
 from raftstore.raft.messages import Outbox
 from raftstore.raft.node import HardenedSyncObj as Raft

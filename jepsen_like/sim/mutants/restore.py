@@ -1,7 +1,5 @@
 """Defects in cluster restore. Each removes one of the restore rules in docs/concepts/special-cases.md."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from jepsen_like.sim.faults import restore as faults_restore

@@ -1,7 +1,5 @@
 """Defects that interrupt service, or that affect `Hook` and `attach`. They require `--workload gateway`."""
 
-from __future__ import annotations
-
 import asyncio
 from inspect import unwrap
 from typing import Any

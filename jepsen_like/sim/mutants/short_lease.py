@@ -1,7 +1,5 @@
 """Defects in the short lease, one per rule of docs/internals/model/Pulses.tla. Each has a schedule of the same name."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from jepsen_like.sim.patching import Defect, attribute, replaced

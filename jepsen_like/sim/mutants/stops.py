@@ -1,7 +1,5 @@
 """Defects in graceful stops and drains, which must save last values and count those that they lose."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from inspect import unwrap

@@ -1,7 +1,5 @@
 """Defects in storage: data is wrongly considered durable, or corrupt data is read back."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -3,8 +3,6 @@
 The defects without a number concern handles too. They are here because a schedule for workers finds them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -8,8 +8,6 @@ tests/jepsen_like/sim/test_bounds.py fails if a limit is neither listed here nor
 the end of `HOST_BOUNDS`, because any other change alters the run of every seed with small bounds.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager

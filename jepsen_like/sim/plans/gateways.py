@@ -22,8 +22,6 @@ In four of five runs in `floating`, the gateways measure whether their clients g
 of the virtual IP then needs a cause, and the address must settle. The other runs cover data paths that measure nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from random import Random

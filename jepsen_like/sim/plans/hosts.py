@@ -10,8 +10,6 @@ Independently of that, reconnects may race (`hosts/race_traffic.py`), some clien
 `on_release` may take two or six seconds each time for some clients.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

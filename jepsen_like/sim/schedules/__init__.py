@@ -5,8 +5,6 @@ the checks are the same as for random seeds. A schedule must fail with its defec
 a function that takes a `ScriptedRun`, and register it in the table of its module.
 """
 
-from __future__ import annotations
-
 from jepsen_like.sim.run import Options, Result, run_plan
 from jepsen_like.sim.schedules.gateways import GATEWAY_SCHEDULES
 from jepsen_like.sim.schedules.hand_overs import HAND_OVER_SCHEDULES

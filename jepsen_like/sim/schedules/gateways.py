@@ -1,7 +1,5 @@
 """Schedules in which a gateway hangs, restarts or stays down while its clients change."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Schedules in which something happens between the release of a session and its `take`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -3,8 +3,6 @@
 The cluster has two gateways and a witness. The link between the gateways fails, but both still reach the witness.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from jepsen_like.sim.cluster.process import Process

@@ -1,7 +1,5 @@
 """Schedules in which one member keeps the protocol level from rising, until it has the new release too."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from jepsen_like.sim.cluster.process import SimMachine

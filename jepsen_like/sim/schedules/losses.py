@@ -1,7 +1,5 @@
 """Schedules in which something reaches the log between the loss of an owner and the sweep."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from jepsen_like.sim.callers.load import Known

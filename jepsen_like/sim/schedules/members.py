@@ -4,8 +4,6 @@ Most of them isolate the leader at the instant a new map enters its log. They th
 of nodes and compare what each group believes.
 """
 
-from __future__ import annotations
-
 from jepsen_like.sim.cluster.process import Process
 from jepsen_like.sim.machine.virtual_time import MS
 from jepsen_like.sim.plans.plan import address_of

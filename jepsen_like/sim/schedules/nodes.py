@@ -1,7 +1,5 @@
 """Schedules for how a node applies entries and snapshots, keeps cluster time, and copes with its disk."""
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import replace
 

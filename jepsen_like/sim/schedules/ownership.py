@@ -1,7 +1,5 @@
 """Schedules for leases, the ownership machine, and the results that callers get."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from jepsen_like.sim.cluster.process import Process

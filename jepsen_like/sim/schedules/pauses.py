@@ -1,7 +1,5 @@
 """Schedules in which a node or a worker pauses, and `cluster.conf` leaves the limit for a stall to the lease."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from jepsen_like.sim.hosts.clients import HostLoad

@@ -1,7 +1,5 @@
 """Schedules for what a program sees from its node: `attach` at the end of a session, and recovery from an outage."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from jepsen_like.sim.schedules.script import Schedule, ScriptedRun, Usual, quiet_plan

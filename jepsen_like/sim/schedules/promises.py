@@ -1,7 +1,5 @@
 """Schedules in which a data path that relies on `promise` has a session, and a host of the same node wants it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from jepsen_like.sim.callers.load import SimLoad

@@ -1,7 +1,5 @@
 """Schedules for the rules of Raft: who may vote, what is committed, and when a leader may answer reads."""
 
-from __future__ import annotations
-
 from jepsen_like.sim.cluster.process import Process, SimMachine
 from jepsen_like.sim.machine.virtual_time import MS
 from jepsen_like.sim.schedules.script import TIMING, Schedule, ScriptedRun, quiet_plan

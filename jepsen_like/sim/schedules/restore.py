@@ -1,7 +1,5 @@
 """Schedules in which an operator restores a cluster at the worst possible moment, or incorrectly."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import deepcopy
 from random import Random

@@ -4,8 +4,6 @@ In most of them a follower holds a session, links fail in a certain order, and t
 the cluster allows it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

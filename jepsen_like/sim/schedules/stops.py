@@ -1,7 +1,5 @@
 """Schedules in which a server with many clients stops, is drained or is left, while its releases queue for a lock."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from jepsen_like.sim.hosts.clients import HostLoad

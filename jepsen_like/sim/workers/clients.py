@@ -1,7 +1,5 @@
 """The callers of a run in which each node has several workers, and the supervisor that replaces workers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from random import Random

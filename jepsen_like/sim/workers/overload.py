@@ -15,8 +15,6 @@ These runs show that such work is sliced and paced, but not how fast it is. They
 parsing of lines cost nothing, and a worker's threads do not compete for the GIL. The benchmarks measure the real costs.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from random import Random

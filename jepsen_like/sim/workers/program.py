@@ -4,8 +4,6 @@ A worker has its own lifetime, event loop and clock. It outlives its node's proc
 A varied or overloaded worker has a second loop for its connection, like `WorkerHost`. Any other has only one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from base64 import b64decode
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """The socket between a worker and its node: an ordered byte stream that may be read late or may break."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 

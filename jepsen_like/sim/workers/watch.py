@@ -10,8 +10,6 @@ deadline. The other rules apply only if the node is healthy:
 Each exemption quotes the manual.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Stock WireGuard clients with different traffic patterns, and the hosts that answer them."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

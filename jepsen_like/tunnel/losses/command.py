@@ -1,7 +1,5 @@
 """The `tunnel losses` command."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

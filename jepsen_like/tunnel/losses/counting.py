@@ -1,7 +1,5 @@
 """Computes each client's downtime, and the number of virtual IP moves."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 The plain server takes the holder's role. Faults of the standby or the witness do not affect it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from jepsen_like.tunnel.losses.network import INNER, OUTER, SERVER_NUMBER, port_of

@@ -1,7 +1,5 @@
 """A lossy high-latency link. The kernel could do this (`tc netem`), but many kernels are built without it."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import random

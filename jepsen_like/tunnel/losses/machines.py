@@ -4,8 +4,6 @@ As under systemd, the node's service and all other work are sibling cgroups, and
 reservations.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 import sys

@@ -3,8 +3,6 @@
 clients ---- router ---- outer ---- gateways and witness ---- inner ---- server
 """
 
-from __future__ import annotations
-
 from raftstore.testing.network import SHARED, SIDES, GatewayNetwork
 
 OUTER = "outer"

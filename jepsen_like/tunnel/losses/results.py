@@ -1,7 +1,5 @@
 """The result of a row, as JSON and as a line of the Markdown table."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from dataclasses import dataclass

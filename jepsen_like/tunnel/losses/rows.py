@@ -1,7 +1,5 @@
 """The rows of the benchmark: what happens when, and what the clients do meanwhile."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The two systems under comparison: a cluster, and one plain WireGuard server."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shlex

@@ -5,8 +5,6 @@ Each experiment needs its own process, because nodes must be started from a main
     python -m jepsen_like.tunnel.losses.trial ROW DIRECTORY TIMING_AS_JSON proxy-arp|nat [VENV]
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """`raftstore demo` starts three real nodes, injects faults, and shows which promises were kept."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

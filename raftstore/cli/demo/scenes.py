@@ -8,8 +8,6 @@ A slow machine causes elections, lapsed leases and timeouts, none of which break
 proves nothing, and is repeated. So each scene undoes its own fault, however it ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

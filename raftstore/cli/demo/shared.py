@@ -1,7 +1,5 @@
 """The demos of `strategy = "shared"`, in which all nodes decide together, and any of them may take over a session."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

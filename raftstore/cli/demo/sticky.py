@@ -1,7 +1,5 @@
 """The demo of `strategy = "sticky"`, in which each node alone decides about the sessions that it created."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

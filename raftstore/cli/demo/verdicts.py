@@ -5,8 +5,6 @@ So each time has two bounds. A promise is broken only if the kinder bound breaks
 keeps it. A slow machine widens the bounds, which leaves the promise unchecked.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence

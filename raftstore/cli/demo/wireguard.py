@@ -1,7 +1,5 @@
 """The WireGuard demo: a client's download continues even though its gateway is killed."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -1,7 +1,5 @@
 """Keeps an operator at a terminal from locking themselves out. Without a terminal, nothing here has any effect."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

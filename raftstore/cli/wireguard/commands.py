@@ -1,7 +1,5 @@
 """`raftstore wireguard` manages the clients of WireGuard gateways."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """`raftstore wireguard import` and `export` move clients between a plain WireGuard server and the gateways."""
 
-from __future__ import annotations
-
 import asyncio
 
 import click

@@ -1,7 +1,5 @@
 """`raftstore wireguard rotate-key` replaces the private key of the gateways."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Iterator

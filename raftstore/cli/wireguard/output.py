@@ -8,8 +8,6 @@
 Standard output comes last, because nothing can be taken back from it, and a concurrent `add` may take the address.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """`raftstore wireguard probe` tests a gateway with real packets, as one of its clients."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 
 import click

@@ -1,7 +1,5 @@
 """`raftstore wireguard client-settings` shows and changes the settings that all clients' files share."""
 
-from __future__ import annotations
-
 import asyncio
 
 import click

@@ -1,7 +1,5 @@
 """The table that `raftstore wireguard list` prints. A pipe gets all columns, and a terminal those that fit."""
 
-from __future__ import annotations
-
 import textwrap
 import time
 from collections.abc import Callable, Mapping, Sequence

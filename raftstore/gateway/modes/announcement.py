@@ -1,7 +1,5 @@
 """Repeatedly announces to the network that the virtual IP is here. `floating.py` decides when to start and stop."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

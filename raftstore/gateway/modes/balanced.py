@@ -20,8 +20,6 @@ Initiating a handshake holds the session's lock, as `carry` and `release` do, so
 removed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Mapping
 from functools import partial

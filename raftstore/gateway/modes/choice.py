@@ -19,8 +19,6 @@ no client is served. An alarm needs more evidence (`raftstore/manage/status/traf
 A choice is only a request. The address moves by an ordinary handover, so a wrong choice cannot result in two holders.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Collects the input for `choice.py` on the holder of the virtual IP, stores the memory, and makes the moves."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

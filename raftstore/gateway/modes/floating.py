@@ -24,8 +24,6 @@ another node can get the session. Anything sent earlier may arrive late, as may 
 node. Packets then go to a gateway that serves no clients, until rule 4 brings them back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from enum import Enum, auto
 from types import MappingProxyType

@@ -13,8 +13,6 @@ no access to the gate, the data path or the node. Sessions change owners through
 consulting the mode. So a faulty mode can cost availability, but nothing else.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass

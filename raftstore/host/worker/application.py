@@ -17,8 +17,6 @@ Each release has its own task and timer, although these cost time, because it mu
 timeout.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from contextlib import nullcontext, suppress

@@ -5,8 +5,6 @@ both sides CPU time, and leaves garbage whose collection pauses the thread that 
 only as many logins, reconnects and reads as it can finish soon. The writes of handles never wait here.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Iterator

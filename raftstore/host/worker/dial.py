@@ -1,7 +1,5 @@
 """Opens a node's Unix socket, and upgrades the connection from HTTP to the worker protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

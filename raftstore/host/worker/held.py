@@ -8,8 +8,6 @@ An arrival inherits the veto of a previous handle whose release has failed. If i
 not simply confirmed: the application gets it as an ended handle, and releases the previous one in its place.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

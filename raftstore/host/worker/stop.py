@@ -5,8 +5,6 @@ meanwhile, and ends each handle only shortly before its callback can start. So t
 release that the node asks for waits behind only a few.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

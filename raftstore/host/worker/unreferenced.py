@@ -1,7 +1,5 @@
 """Tells the node which handles the worker's program no longer references, so that the node stops renewing them."""
 
-from __future__ import annotations
-
 import asyncio
 
 from raftstore.host.references import is_referenced_elsewhere

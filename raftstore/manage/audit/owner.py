@@ -4,8 +4,6 @@ Each trail is searched and verified separately. The most complete intact trail p
 compared over the events that the answer relies on.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from itertools import islice

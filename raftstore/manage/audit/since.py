@@ -1,7 +1,5 @@
 """Finds where a time lies in the trail of a node on another machine, so that it need not send the years before."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Self
 

@@ -4,8 +4,6 @@ Nothing that a node claims about its own trail is trusted: the hash chain is rec
 files. That is CPU-bound, so these are plain functions. From an event loop, call them with `asyncio.to_thread`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path

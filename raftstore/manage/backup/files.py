@@ -4,8 +4,6 @@ The checks read a backup twice, so a stream or the content of a gzip file is hel
 anyway, and session values never reach a temporary directory.
 """
 
-from __future__ import annotations
-
 import gzip
 import io
 import os

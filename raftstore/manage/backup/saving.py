@@ -1,7 +1,5 @@
 """Saves the state of a cluster to a file, and loads a state from such a file or from a data directory."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing, contextmanager

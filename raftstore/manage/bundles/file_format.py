@@ -13,8 +13,6 @@ store that joins its lines. The checksum detects corruption. It is not a signatu
 The archive has fixed names, and none of them is ever used as a path. cluster.conf says where each file belongs.
 """
 
-from __future__ import annotations
-
 import base64
 import gzip
 import hashlib

@@ -1,7 +1,5 @@
 """Writes the nodes' bundles next to cluster.conf, and keeps them in sync with the files that they contain."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import suppress

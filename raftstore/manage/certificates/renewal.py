@@ -1,7 +1,5 @@
 """Chooses the certificates that `raftstore cert renew --all` replaces."""
 
-from __future__ import annotations
-
 from raftstore.manage.certificates.issuing import starts_at_or_after
 from raftstore.manage.cluster import OPERATOR, Cluster
 from raftstore.manage.progress import Progress, silent

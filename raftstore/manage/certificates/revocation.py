@@ -4,8 +4,6 @@ The file comes first, because it does not depend on any node. It keeps its lines
 them, and `raftstore status` then fails until the nodes have them (`unenforced.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Collection, Iterable, Mapping

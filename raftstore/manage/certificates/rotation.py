@@ -14,8 +14,6 @@ one that returns is merely partitioned until it has its new files. Nothing remem
 has returned in the meantime is not left behind.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Collection

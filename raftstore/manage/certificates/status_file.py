@@ -1,7 +1,5 @@
 """Reads the output of `raftstore status --output json`, for a machine that has the CA's key but reaches no node."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import IO, cast

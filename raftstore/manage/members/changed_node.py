@@ -1,7 +1,5 @@
 """Keeps the operator's files in sync with the cluster when a node's addresses or weight change."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from typing import NamedTuple

@@ -5,8 +5,6 @@ machine. A removed node's table is deleted. Otherwise it would block a later res
 with the nodes in cluster.conf and waits for all of them.
 """
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Mapping
 from contextlib import suppress

@@ -3,8 +3,6 @@
 The same change revokes its certificate. Otherwise its key could still join as a peer, by claiming a newer map.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 from raftstore.client import Client

@@ -3,8 +3,6 @@
 Each cause that the nodes can see has an alert in `deploy/alerts.yml` with a matching `cause` label.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from enum import IntEnum, StrEnum, auto
 

@@ -3,8 +3,6 @@
 Such a gateway accepts no new connection, so it may not answer. The other nodes know of it from its report.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from raftstore.config.tables import FLOATING

@@ -1,7 +1,5 @@
 """Finds the drains that leave a cluster without a successor, because a drained node takes nothing by itself."""
 
-from __future__ import annotations
-
 from raftstore.manage.status.takeover import takeovers
 from raftstore.manage.views import DRAINING, SERVES, Views, best_of, is_sticky, rows
 from raftstore.status import Status

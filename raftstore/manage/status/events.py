@@ -1,7 +1,5 @@
 """Selects the node events that still deserve a remark. Their severities are in `raftstore.protocol.event_kinds`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from raftstore.protocol.event_kinds import LASTS_UNTIL, Severity, severity_of

@@ -1,7 +1,5 @@
 """What `raftstore status` reports about gateways besides fitness: differences, refused clients and machine checks."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 

@@ -1,7 +1,5 @@
 """Queries all nodes and assesses the whole cluster, as `raftstore status` does."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from raftstore.config import ClusterConfig

@@ -1,7 +1,5 @@
 """Says which members hold the protocol level back, and why. `raftstore/core/levels.py` has the rule."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from raftstore.manage.views import Views, answers, best_of, is_sticky, member_ids

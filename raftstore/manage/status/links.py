@@ -3,8 +3,6 @@
 Two followers can both serve while they reach only the leader. Nothing else shows this until the leader fails.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Set
 
 from raftstore.manage.cluster import Cluster

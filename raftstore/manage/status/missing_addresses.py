@@ -6,8 +6,6 @@ still lead to a previous one. A node reports that itself, so this tries only the
 It also finds nodes whose API may lack its address, because only their peer port is set up for NAT.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import suppress

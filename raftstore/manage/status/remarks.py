@@ -1,7 +1,5 @@
 """The *remarks* of `raftstore status` and the page: what deserves attention besides the verdict."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice

@@ -3,8 +3,6 @@
 Both happen only after a guarantee was violated, such as when old nodes come back after `recover`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from raftstore.manage.cluster import Cluster

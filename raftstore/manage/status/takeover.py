@@ -1,7 +1,5 @@
 """Summarizes whether each gateway could take over now, in a few words for a table."""
 
-from __future__ import annotations
-
 import textwrap
 from enum import StrEnum
 from typing import NamedTuple

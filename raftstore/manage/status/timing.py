@@ -1,7 +1,5 @@
 """What `raftstore status` says when the timing is too fast for the machines or for the network between them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from math import ceil
 

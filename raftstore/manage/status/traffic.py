@@ -6,8 +6,6 @@ which. Silence is therefore an outage only if many clients share it, or a probe 
 The rule `raftstore:clients_unanswered` in `deploy/alerts.yml` makes the same decision from the metrics.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 
 from raftstore.manage.status.conntrack import with_full_table

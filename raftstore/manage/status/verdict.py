@@ -3,8 +3,6 @@
 A verdict is built only from problems, and each problem has a `Cause`, so every nonzero exit status has a name.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime

@@ -12,8 +12,6 @@ founders never lead at all. The state includes every lease that the old cluster 
 its full length again. So the machine fences the old processes as it does after any restart of all nodes.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Iterable
 from contextlib import ExitStack, suppress

@@ -8,8 +8,6 @@ until everything else is in place, this release refuses to start and points to `
 first. From then on the old release also refuses to start, so the new files cannot become outdated.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from raftstore.errors import StorageError

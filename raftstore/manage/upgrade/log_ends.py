@@ -4,8 +4,6 @@ A committed entry is on disk on a majority, so within any majority the newest lo
 section 5.4.1). This is an election in which the operator carries the messages between machines.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Creates the files that a converted node starts with."""
 
-from __future__ import annotations
-
 import os
 
 from raftstore.config import ClusterConfig, NodeConfig

@@ -3,8 +3,6 @@
 The log files and the snapshot framing are unchanged since then, so the current readers handle them.
 """
 
-from __future__ import annotations
-
 import json
 import struct
 from collections.abc import Iterator

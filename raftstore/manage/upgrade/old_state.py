@@ -1,7 +1,5 @@
 """A node's state in data format 1, loaded from its snapshot into the current ownership machine."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any

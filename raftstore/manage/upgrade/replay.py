@@ -12,8 +12,6 @@ the same here. After a crash, the files lack the last entries. Those are accepte
 unambiguous, and their events are written in the old layout, so that the chain continues as it would have.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 

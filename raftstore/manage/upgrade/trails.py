@@ -4,8 +4,6 @@ Only the founder has a log afterwards. The others get a snapshot, so their trail
 further. If the founder's files are on the same machine, the missing events are copied from them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

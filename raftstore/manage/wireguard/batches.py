@@ -1,7 +1,5 @@
 """How many changes to the shared table a command can send in one operation."""
 
-from __future__ import annotations
-
 from raftstore.config import ClusterConfig
 from raftstore.members import ClusterMap
 from raftstore.protocol.ops import FEW_CHANGES, TableChanges

@@ -1,7 +1,5 @@
 """Shows and changes the settings that all clients' files share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import ip_network
 from typing import NamedTuple

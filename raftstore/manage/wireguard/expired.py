@@ -1,7 +1,5 @@
 """Removes all clients that have expired, or enables those that a wrong clock has expired early."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from raftstore.client import Client

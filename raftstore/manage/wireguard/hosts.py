@@ -4,8 +4,6 @@ Only a gateway knows its routers, and a host name may resolve differently there,
 again.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 from contextlib import suppress

@@ -9,8 +9,6 @@
 A replaced key is kept, because backups hold preshared keys that were sealed with it.
 """
 
-from __future__ import annotations
-
 import fcntl
 import glob
 import os

@@ -11,8 +11,6 @@ The rotation grants no ownership. A gateway sees every client as changed and rel
 all earlier leases have expired. A gateway with the old key refuses it and reports itself unhealthy, but keeps its vote.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path

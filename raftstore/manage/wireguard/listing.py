@@ -1,7 +1,5 @@
 """Lists the clients of WireGuard gateways, with what the shared table, their sessions and their gateways say."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Container, Mapping

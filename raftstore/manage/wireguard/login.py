@@ -4,8 +4,6 @@ The only evidence is the source address of the SSH session. A jump host or NAT h
 the login that started it.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Moves a client to another WireGuard gateway, or the virtual IP with all clients."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Derives the [wireguard] table for gateways that replace a plain WireGuard server."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from ipaddress import IPv4Address, IPv6Address, ip_network

@@ -1,7 +1,5 @@
 """Tests a gateway as one of its clients, from any machine. It needs neither root privileges nor the cluster's files."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

@@ -1,7 +1,5 @@
 """Imports the peers of a plain WireGuard server into a cluster, and exports them again."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Container, Iterable, Iterator, Mapping

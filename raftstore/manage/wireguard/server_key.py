@@ -1,7 +1,5 @@
 """Refuses to create clients for a key that the gateways do not have, or that `rotate-key` has replaced."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from raftstore.config import WireguardTable

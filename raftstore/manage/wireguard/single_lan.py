@@ -1,7 +1,5 @@
 """Derives the [wireguard] table for gateways that share one LAN with the hosts that their clients reach."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from ipaddress import ip_address, ip_network
 from typing import Any

@@ -5,8 +5,6 @@ snapshot. Without a majority it never learns more, although those entries may ho
 that case the backup includes the whole log, as `recover` does. The entries are applied to a copy, which owns nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from raftstore.core.core import Core

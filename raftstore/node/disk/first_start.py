@@ -22,8 +22,6 @@ The procedure itself is the same as for `bootstrap` (raftstore/raft/election.py)
 before the first cluster map is on its disk, no other node has seen that map, all marks still exist, and it starts over.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from functools import partial

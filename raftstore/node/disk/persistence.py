@@ -16,8 +16,6 @@ help. `DiskState` defines what each state forbids. Why this is safe, and why the
   first.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

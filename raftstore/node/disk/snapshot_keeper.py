@@ -4,8 +4,6 @@
 on the node's event loop. Other threads check, sync and load a received snapshot, because that can take seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from raftstore.errors import FormatError, StorageError

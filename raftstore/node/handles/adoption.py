@@ -1,7 +1,5 @@
 """Opens a handle for a session that has arrived at this node without a call, as after a drain or a takeover."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftstore.core.hand_over_messages import HandOverRequest, Released

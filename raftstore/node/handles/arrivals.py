@@ -1,7 +1,5 @@
 """Finds a holder for each session that the reconciler offers."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

@@ -5,8 +5,6 @@ each such *blocker* for all of them. Where this node cannot see what a call wait
 with the session, the call backs off instead. A change to its session wakes it in either case.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Iterable

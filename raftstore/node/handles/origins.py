@@ -1,7 +1,5 @@
 """Tells the bindings of low-level callers from those of the host, which are all others."""
 
-from __future__ import annotations
-
 from raftstore.node.handles.notes import Notes
 from raftstore.node.requests.admission import Admission
 from raftstore.node.requests.scans import living

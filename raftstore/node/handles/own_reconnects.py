@@ -1,7 +1,5 @@
 """Remembers which of a session's latest proofs this node has spent, so that its own calls with counters take turns."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from raftstore.ownership.records import SessionRecord, spent_proofs

@@ -4,8 +4,6 @@ A worker can then tell whether a request that it has held for long was overtaken
 because saves, moves and takeovers change it too. No guarantee depends on this, so it is neither stored nor replicated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raftstore.ownership.events import EVENT_CODES, FIELDS, Event

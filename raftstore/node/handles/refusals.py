@@ -3,8 +3,6 @@
 Committing them would let anyone who has recorded a request fill the cluster's log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

@@ -4,8 +4,6 @@ The loop would run all of its own timers that are due in one iteration. Each of 
 garbage collector must visit, while it soon stops tracking a tuple of a number and a string.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections.abc import Callable

@@ -4,8 +4,6 @@
 values costs Prometheus a series.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import Counter, defaultdict

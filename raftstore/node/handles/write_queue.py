@@ -7,8 +7,6 @@ of saves at most.
 A superseded save is never written once a later one may commit, because it could overwrite that.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from collections.abc import AsyncIterator, Awaitable, Callable

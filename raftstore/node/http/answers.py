@@ -6,8 +6,6 @@ Each session is returned with `preferred_owner`, the node that should ideally ow
 that field is at the top level of the response, so that the caller knows where to create the session.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Awaitable, Callable, Mapping

@@ -8,8 +8,6 @@ A request names a file, never a directory. Only regular files that are named lik
 not followed, because anyone who can write to a shared archive could otherwise read the node's private key.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -8,8 +8,6 @@ Without `follow`, the regular end of the response means that the trail is comple
 aborts the connection, which HTTP clients report as an error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import TYPE_CHECKING

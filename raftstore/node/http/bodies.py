@@ -4,7 +4,6 @@ The OpenAPI document is generated from both files. A comment that starts with `#
 `Annotated` adds (keyword, value) pairs to the schema of a key.
 """
 
-# No `from __future__ import annotations` here, because it hides `NotRequired` from `__optional_keys__`.
 from typing import Annotated, Literal, NotRequired, TypedDict
 
 from raftstore.members import MEMBERS_MAX, SETTINGS_MAX, TEXT_MAX

@@ -16,8 +16,6 @@ arrived, and keeps it until it disconnects or stays idle for too long:
   an operator drain the node, back it up or change the cluster. Each serves a single request, so none can be leaked.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

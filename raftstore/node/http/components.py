@@ -1,7 +1,5 @@
 """Turns response types and request arguments into the named schemas of an OpenAPI 3.0 document."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import sys

@@ -3,8 +3,6 @@
 A node without a gateway has none of them, except `raftstore_gateway_problems` while its disk is short of inodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import get_args
 

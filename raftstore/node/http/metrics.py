@@ -5,8 +5,6 @@ automatically. Names follow the Prometheus conventions: they start with `raftsto
 `_total` for a counter.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import accumulate

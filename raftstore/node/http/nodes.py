@@ -1,7 +1,5 @@
 """Handlers for requests about this node: its status, draining, health checks, and fault injection for tests."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any

@@ -5,8 +5,6 @@ no security scheme for mutual TLS and no schema for the lines of a stream, so th
 `x-line-schema` carry that information, and the descriptions repeat it in words.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftstore.node.http import values

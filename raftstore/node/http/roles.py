@@ -5,8 +5,6 @@ Unix socket, anyone who can open it has full access, because that is the user wh
 for workers give the role `gateway` (see `worker_sockets.py`).
 """
 
-from __future__ import annotations
-
 import grp
 import logging
 import os

@@ -8,8 +8,6 @@ An unknown field or a duplicate key raises InvalidArgument, which names the fiel
 optional field could believe that the node had honored it. `values.py` validates the individual values.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Mapping

@@ -14,8 +14,6 @@ If a caller disconnects, its operation continues until it completes or reaches i
 decides whether to accept an operation.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import resource

@@ -4,8 +4,6 @@ Each method of `SessionOps` automatically becomes a route. Its arguments come fr
 defaults and the description of the operation come from the method in `raftstore/session_ops.py`.
 """
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections import Counter
 from collections.abc import Awaitable, Mapping

@@ -4,8 +4,6 @@ Nothing is guessed or coerced. A quoted number, or `true` instead of 1, raises I
 argument. The schemas use the OpenAPI 3.0 dialect.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Mapping

@@ -11,8 +11,6 @@ The group's socket is created with mode 0600, and only then given to the group, 
 other user can write to its directory, so no one can swap it in between.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

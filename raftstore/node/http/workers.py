@@ -1,7 +1,5 @@
 """`GET /v1/worker` upgrades an API connection to a worker connection (raftstore/node/workers)."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

@@ -22,8 +22,6 @@ while the drain begins further releases in each iteration does it gather for a f
 time, and every operation costs all nodes some.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from raftstore.core.proposals import Answer, Request, Requests

@@ -10,8 +10,6 @@ A drain only chooses which ordinary migrations to start, so refusing, aborting o
 second owner. Many migrations share one operation (`bulk_moves.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from abc import ABC, abstractmethod

@@ -10,8 +10,6 @@ session itself when the session has to move again. It does not do so earlier, be
 `resume`.
 """
 
-from __future__ import annotations
-
 from raftstore.core.proposals import Requests
 from raftstore.errors import Rejected
 from raftstore.node.requests.scans import living

@@ -1,7 +1,5 @@
 """What a call of several steps needs from `Node`, such as `attach` or a host's `login`."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from typing import Any
 

@@ -15,8 +15,6 @@ a healthy node its sessions.
 No safety guarantee depends on this module.
 """
 
-from __future__ import annotations
-
 from raftstore.config import ClusterConfig
 from raftstore.config.tables import TimingTable
 from raftstore.core.renewals import lease_heartbeat_interval_ms, renewal_interval_ms

@@ -1,7 +1,5 @@
 """Chooses the nodes that receive the sessions of a stopping or lost node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 from functools import lru_cache
 

@@ -18,8 +18,6 @@ If all sessions follow an anchor, one node gets them all. It takes hundreds in o
 machine applies an ordinary failover to each, so the same argument holds.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable

@@ -8,8 +8,6 @@ when there has been no listing for a long time. Recent audit events come from me
 files.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections.abc import Callable

@@ -18,8 +18,6 @@ accepts renewals, hand-overs and the writes of handles (`Request.passes_stop`).
 A node without a majority or without a lease makes no exception. The machine validates these operations like all others.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from raftstore.errors import Unavailable

@@ -1,7 +1,5 @@
 """Finds sessions in this node's replica, and processes many of them without blocking callers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from itertools import islice

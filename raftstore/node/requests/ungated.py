@@ -4,8 +4,6 @@ The machine enforces the rules of `raftstore/ownership/ungated.py`, but its refu
 that can foresee the refusal gives it first, with the advice.
 """
 
-from __future__ import annotations
-
 from raftstore.core.proposals import Answer, Request
 from raftstore.node.requests.admission import Admission
 from raftstore.ownership import TERMINATED

@@ -1,7 +1,5 @@
 """Everything that a node knows about the gateway in its process. It is set through `gateway_api.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple

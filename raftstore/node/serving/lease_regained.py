@@ -12,8 +12,6 @@ undecided. Reading the state and updating the owned set happen in one iteration 
 watchdog fences in between, it revokes the lease too.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Sequence

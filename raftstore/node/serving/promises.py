@@ -25,8 +25,6 @@ handle. The caller counts from before it sent its request, and gets a duration t
 drift. Neither a delayed response nor a slow clock can therefore let it act for longer than this node waits.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Iterator

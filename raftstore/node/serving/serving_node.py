@@ -1,7 +1,5 @@
 """Keeps the program's view of its sessions in step with the node's: it reports each loss and each arrival."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from functools import partial

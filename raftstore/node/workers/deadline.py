@@ -43,8 +43,6 @@ old handle.
   inherited handles stay live until the deadline that the child has copied.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

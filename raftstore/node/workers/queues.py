@@ -4,8 +4,6 @@ Each kind has its own queue, so that a confirmation never waits behind new calls
 which is far cheaper to keep, and to refuse, than a running call.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections import deque

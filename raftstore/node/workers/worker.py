@@ -1,7 +1,5 @@
 """One worker as its node sees it: the holder of handles that live in another process. deadline.py has the rules."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import OrderedDict, deque

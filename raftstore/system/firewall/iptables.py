@@ -1,7 +1,5 @@
 """Parses iptables rules, which ufw and Docker use, from the output of `iptables-save`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Lists the machine's firewall rules, and finds the chain that drops a packet. Nothing here changes a rule."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ A match that is not understood may go either way, and both branches are followed
 branch accepts it, so an unusual firewall causes no false alarm.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field

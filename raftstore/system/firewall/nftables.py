@@ -1,7 +1,5 @@
 """Parses nftables rules from the JSON output of `nft`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from functools import partial

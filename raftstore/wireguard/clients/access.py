@@ -1,7 +1,5 @@
 """A client's access list: the only destinations that the gateways let it reach. Without a list it is not restricted."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Splits a change to many clients into operations that are small enough for the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Writes a client's configuration file, and decides what the client reaches through the tunnel."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A client's entry in the shared table, which is all that the gateways know about it."""
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import Mapping

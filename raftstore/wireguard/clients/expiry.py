@@ -1,7 +1,5 @@
 """Client expiry dates. They are stored next to the client's entry, so changing a date does not interrupt the tunnel."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from typing import NamedTuple

@@ -4,8 +4,6 @@ They override the keys of the same name in [wireguard], but only in client files
 DNS servers to what clients may reach.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Extends a full tunnel to IPv6. Otherwise a client would send that traffic past the tunnel, from its own address."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from ipaddress import IPv4Network, collapse_addresses, ip_network
 

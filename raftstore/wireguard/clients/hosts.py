@@ -1,7 +1,5 @@
 """Hosts whose addresses no client may use or cover. `wireguard add`, `doctor` and the gateways check against these."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from ipaddress import ip_address, ip_network

@@ -5,8 +5,6 @@ only stored there *sealed* (`raftstore/sealing.py`) with the gateways' private k
 context, so a sealed key cannot be copied to another client.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 from base64 import b64decode, b64encode

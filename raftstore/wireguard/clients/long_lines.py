@@ -1,7 +1,5 @@
 """Splits a list across several lines of a `wg-quick` file, because its parse time is quadratic in the line length."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 LINE_CHARS_MAX = 256  # The longest line of addresses in a wg-quick file. A longer list is split across lines.

@@ -1,7 +1,5 @@
 """The rules that concern restricted clients together with the others. `Roster` applies them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from ipaddress import ip_network
 

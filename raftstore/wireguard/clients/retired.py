@@ -6,8 +6,6 @@ because the LAN may still grant it what it granted its previous owner.
 The shared table has few entries to spare, so many short digests share one numbered page. No gateway reads them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from hashlib import blake2b

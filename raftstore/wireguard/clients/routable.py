@@ -1,7 +1,5 @@
 """Which networks may lie behind a client."""
 
-from __future__ import annotations
-
 from raftstore.system.ip_stack import Network
 
 # A larger network, such as half of the Internet, would override the default route.

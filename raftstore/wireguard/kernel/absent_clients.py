@@ -7,8 +7,6 @@ There is one exception. Without NAT, the inner network has a return path to the 
 gateway that serves no clients is an inside host like any other, and replies to clients over that path.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Set
 from dataclasses import dataclass

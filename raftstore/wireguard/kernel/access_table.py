@@ -18,8 +18,6 @@ process. An ordinary one outlasts the gateway's process, but not a flush. Losing
 down, and then its gate closes within one lease.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

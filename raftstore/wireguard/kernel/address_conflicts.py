@@ -4,8 +4,6 @@ Such a machine may stay silent until a router asks for the address. So we send A
 address conflict detection (RFC 5227).
 """
 
-from __future__ import annotations
-
 import contextlib
 import select
 import socket

@@ -8,8 +8,6 @@ There is a minimum pause between checks. A storm of notifications therefore cost
 the same goes for a subject that this process cannot subscribe to.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

@@ -6,8 +6,6 @@ answer inside hosts on its behalf: by ARP for IPv4 and by NDP for IPv6. These pr
 Each client is therefore a neighbour of the inside hosts, and counts toward their `gc_thresh3` limit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import Collection, Iterable

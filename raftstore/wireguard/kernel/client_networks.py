@@ -5,8 +5,6 @@ proxy entries, so nothing attracts packets to a dead gateway, and the gate on th
 route. A route via the client's own address follows the client from gateway to gateway.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from ipaddress import ip_network
 

@@ -4,8 +4,6 @@ Anyone with write access to the shared table can store anything there, and many 
 is validated here, where a corrupt one affects only its own client.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping
 from ipaddress import ip_network

@@ -11,8 +11,6 @@ A cloud's metadata service would take a client for the machine, and give it the 
 so all are dropped except DNS and NTP, which providers serve at the same addresses.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Collection, Iterator, Sequence

@@ -3,8 +3,6 @@
 The result covers all that any client's file lists. It depends on no client's identity, so a takeover changes nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace

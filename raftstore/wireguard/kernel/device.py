@@ -1,7 +1,5 @@
 """A gateway's WireGuard device, with its key and peers. It is backed by the kernel or by `wireguard-go`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

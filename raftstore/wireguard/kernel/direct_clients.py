@@ -8,8 +8,6 @@ address of its packets (`message_tap.py`) identifies direct clients, and an unau
 warning. Where the tap sees nothing, an endpoint of the other IP version still gives them away.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from ipaddress import IPv4Address, IPv6Address, ip_address
 

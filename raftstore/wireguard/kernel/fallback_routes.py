@@ -8,8 +8,6 @@ Their metrics are high, so that routes to served clients win, as does an operato
 metric also identifies the owner: it is derived from the interface index of the gateway's device.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Collection, Iterable, Mapping
 from ipaddress import ip_address, ip_network

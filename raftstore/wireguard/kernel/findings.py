@@ -1,7 +1,5 @@
 """The results of inspecting a gateway's machine."""
 
-from __future__ import annotations
-
 import enum
 from typing import NamedTuple
 

@@ -15,8 +15,6 @@ the rules are removed.
 Rules of others with a lower priority number take precedence. Those with a higher one see no packets from such a device.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from ipaddress import ip_network
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Finds and removes the tc filters and tcx links of a node's gate, in the calling thread's network namespace."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

@@ -13,8 +13,6 @@ through a tunnel, and ours keeps its gate. If another device has this node's tun
 all filters stay. So does the filter for an old port that something is still listening on.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Iterable
 from ipaddress import ip_address, ip_network

@@ -19,8 +19,6 @@ This relies on WireGuard handling a response about as fast as it creates an init
 **Clients that are sending** go first, and get a few slots beyond the window.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections import OrderedDict, deque

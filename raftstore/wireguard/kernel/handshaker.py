@@ -7,8 +7,6 @@ that is already in the device. A retry recreates the peer, but only as the devic
 in the data path thread, so no release can happen in between.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator

@@ -5,8 +5,6 @@ started. It blocks, and raises CommandError if a program or a privilege is missi
 checks.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Mapping
 from ipaddress import ip_address, ip_network

@@ -4,8 +4,6 @@ A running gateway never sees "auto". `raftstore install` writes the name into th
 is made once, in front of the operator.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from ipaddress import ip_address

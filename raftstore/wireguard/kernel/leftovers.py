@@ -5,8 +5,6 @@ interrupted one. Anything that another gateway on this machine needs is kept. `g
 filters once all of this is gone. The sysctls for ARP and NDP stay, because they cannot be marked.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial

@@ -17,8 +17,6 @@ itself. That does not matter for a probe, which is translated to the virtual IP 
 the network accepts it.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Collection, Iterator, Mapping

@@ -11,8 +11,6 @@ The work of this process therefore scales with handshakes, not with traffic. Out
 are authentic. Incoming ones can be forged by anyone who has seen a packet of the session.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

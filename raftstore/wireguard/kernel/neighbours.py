@@ -1,7 +1,5 @@
 """ARP and NDP, which resolve IP addresses to MAC addresses: the packet formats, and the related sysctls."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import struct

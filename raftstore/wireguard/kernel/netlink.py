@@ -1,7 +1,5 @@
 """Sends netlink requests to the kernel, in the calling thread's network namespace, and parses the messages."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

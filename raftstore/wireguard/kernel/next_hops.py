@@ -4,8 +4,6 @@ The kernel keeps trusting a dead router's neighbour entry for up to 45 s. So we 
 as the kernel would. Nothing is sent to a client, and nothing is changed. All functions block.
 """
 
-from __future__ import annotations
-
 import json
 import selectors
 import socket

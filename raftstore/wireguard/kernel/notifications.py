@@ -8,8 +8,6 @@ The kernel sends no notifications for proxy entries, multicast addresses, WireGu
 tables, or most sysctls, such as `arp_ignore`, `arp_announce`, `proxy_delay` and `accept_ra`.
 """
 
-from __future__ import annotations
-
 import enum
 import errno
 import socket

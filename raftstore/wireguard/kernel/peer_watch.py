@@ -16,8 +16,6 @@ change by this process triggers a new one.
 Without eBPF, every poll is a dump.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from base64 import b64decode

@@ -8,8 +8,6 @@ placeholder.
 `wg` clears a peer's allowed IPs before setting them. So two keys alternate, and the prefixes move without a gap.
 """
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections.abc import Collection, Set
 from hashlib import sha256

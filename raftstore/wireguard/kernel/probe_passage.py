@@ -15,8 +15,6 @@ ports are above Linux's ephemeral port range.
 The deadline is never later than the end of the lease, so a dead standby does not answer probes either.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import weakref

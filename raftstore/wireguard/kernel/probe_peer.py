@@ -10,8 +10,6 @@ addresses only while the filter is in place. Without them, it can still complete
 The gate of a warm standby lets these addresses through (`probe_passage.py`), but only while the peer has them.
 """
 
-from __future__ import annotations
-
 import logging
 import socket
 import time

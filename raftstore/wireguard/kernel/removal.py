@@ -5,8 +5,6 @@ finishes an interrupted one. Sysctls cannot be marked, so `install` records thei
 `current_sysctls`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from dataclasses import replace

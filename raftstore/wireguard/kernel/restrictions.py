@@ -10,8 +10,6 @@
 A failure affects only the restricted clients, so it is a warning, and lowers no rank.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import NamedTuple

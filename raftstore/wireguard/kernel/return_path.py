@@ -6,8 +6,6 @@ the tunnel until the first reply from an inside host proves that the route exist
 With `masquerade`, the hosts reply to the gateway, so no range needs a route.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import struct

@@ -5,8 +5,6 @@ only in their destination address form a group, which is parsed once. A large ta
 change.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

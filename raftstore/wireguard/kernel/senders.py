@@ -6,8 +6,6 @@ grow with the traffic. The sockets see packets after they have passed the gate, 
 Anyone can spoof a source address, so nothing seen here proves anything.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

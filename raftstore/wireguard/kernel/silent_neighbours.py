@@ -4,8 +4,6 @@ The gateway that serves a client answers ARP and NDP for it, even while the clie
 entry fails only if that gateway is unreachable, or if there is none. Clients that get no traffic prove nothing.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

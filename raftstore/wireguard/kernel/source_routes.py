@@ -6,8 +6,6 @@ machine's routes, each with the virtual IP as its source. A route belongs to the
 tables.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Callable, Collection, Iterable, Mapping

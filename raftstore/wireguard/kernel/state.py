@@ -3,8 +3,6 @@
 `ip -Numeric` prints numbers instead of the table and protocol names that files in /etc may define.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Iterable, Sequence

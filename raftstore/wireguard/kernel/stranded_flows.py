@@ -5,8 +5,6 @@ client sends. A flow that has had a reply works as it is, and stays. Forgetting 
 next packet counts as the first.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Collection, Iterator

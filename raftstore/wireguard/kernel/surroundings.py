@@ -1,7 +1,5 @@
 """What a gateway's machine reaches outside the tunnel, and which clients would cut it off from that."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field

@@ -15,8 +15,6 @@ tunnel, and a client may have any address of its range.
 - In IPv6 `noprefixroute` leaves the route for the subnet-router anycast address, so that one is deleted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from ipaddress import IPv4Interface, IPv6Interface, ip_interface
 

@@ -4,8 +4,6 @@ Every gateway has the address on `lo` from the bootstrap on, so that it can star
 to the address therefore reaches itself, not the holder.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import time

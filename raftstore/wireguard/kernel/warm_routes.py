@@ -6,8 +6,6 @@ During a takeover, a single rule activates them all. They then move to the main 
 The table number is derived from the tunnel's interface index. Deleting the tunnel deletes the routes.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Collection, Iterable
 

@@ -4,8 +4,6 @@ The output of both goes to the node's log and never into the status, because it 
 Both inherit the node's environment, and both are killed after `announce_timeout_ms`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -9,8 +9,6 @@ a client that it does not serve.
 only with the allowed IPs that the device has just reported, and all of this runs in one thread.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace

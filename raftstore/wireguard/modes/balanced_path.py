@@ -5,8 +5,6 @@ a packet from an unknown sender, meaning anyone but a served client. Since anyon
 a time budget.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping

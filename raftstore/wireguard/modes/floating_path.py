@@ -10,8 +10,6 @@ differences are:
 Nothing here blocks its packets. The gate does, and `raftstore/gateway/standby.py` has the safety argument.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import deque
 from collections.abc import Callable, Collection, Mapping

@@ -4,8 +4,6 @@ The rules themselves are independent of the VPN. They are in `raftstore/gateway/
 names.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Each attempt is a new flow, both outside and inside the tunnel. Otherwise connec
 probe after a firewall has been closed to new clients. The outer ports are those that a warm standby lets through.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

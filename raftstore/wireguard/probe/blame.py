@@ -21,8 +21,6 @@ counts against the target, unless a third gateway gets through.
 finds the suspects in a first pass, and silences them in a second. The second pass never feeds back into the first.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

@@ -10,8 +10,6 @@ clients' source addresses counts against the target, unless a third gateway gets
 drops the control, the failure is only disputed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 

@@ -4,8 +4,6 @@ Results vanish whenever a lease expires or a prober restarts, although nothing w
 Nothing here uses a socket or a clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Describes a failed probe to the operator: the step, what was observed, and what to do."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

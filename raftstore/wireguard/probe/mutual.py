@@ -5,8 +5,6 @@ starting, and for one whose probers are. A gateway with a full conntrack table w
 drop probes in both directions, and accuse the others too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

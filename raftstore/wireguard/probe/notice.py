@@ -4,8 +4,6 @@ The notice is a field in its report, so it is short. It changes only when a resu
 and letters that a newer one has appended.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Repeats the probe attempts against each address of the other gateways, and keeps their results."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Turns individual attempts into results, so that a few lost packets change nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import NamedTuple
 

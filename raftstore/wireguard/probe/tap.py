@@ -7,8 +7,6 @@ filter keeps all other packets away from this process.
 The tap also sees the datagrams of other probers come out of this gateway's tunnel, before the firewall can drop them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

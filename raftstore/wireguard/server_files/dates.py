@@ -1,7 +1,5 @@
 """Peer expiry dates in files. WireGuard has none, so `export` writes each as a comment for `import` to read."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from contextlib import suppress

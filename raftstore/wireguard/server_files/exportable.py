@@ -4,8 +4,6 @@
 and other programs can write to the table too. So we drop only the bad value, or for a bad entry only that client.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from ipaddress import ip_network
 from typing import Any

@@ -1,7 +1,5 @@
 """Recognizes the files of unsupported programs, and explains how to get a file that can be read."""
 
-from __future__ import annotations
-
 import re
 
 from raftstore.wireguard.server_files.model import LineError

@@ -1,7 +1,5 @@
 """Keeps keys out of messages and labels. A key can appear anywhere: in a comment, a command or a malformed line."""
 
-from __future__ import annotations
-
 import re
 
 HIDDEN = "(hidden)"

@@ -4,8 +4,6 @@ It understands the common syntax of iptables, nftables and firewalld. A conditio
 variable, is assumed to match client packets.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_right
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Parses systemd-networkd's .netdev files. The server's own addresses are in a separate .network file."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path

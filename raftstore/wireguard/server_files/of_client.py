@@ -1,7 +1,5 @@
 """Parses a client file, which has the same format as a `wg-quick` server file."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from raftstore.config import Address

@@ -1,7 +1,5 @@
 """Parses a peer's section, and resolves duplicates among peers as WireGuard does."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Reads a WireGuard server's file, and detects from its contents which program it was written for."""
 
-from __future__ import annotations
-
 import re
 from itertools import islice
 from pathlib import Path

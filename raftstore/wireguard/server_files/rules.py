@@ -4,8 +4,6 @@ It recognizes commands by common keywords, and is not a full iptables or nftable
 rule.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from fnmatch import fnmatchcase

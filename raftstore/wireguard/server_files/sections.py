@@ -1,7 +1,5 @@
 """Splits a wg-quick or systemd-networkd file into sections, each with its settings and the comments around it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Parses single values as `wg` does. Each function raises LineError on invalid input."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from ipaddress import ip_interface

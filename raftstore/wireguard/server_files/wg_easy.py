@@ -1,7 +1,5 @@
 """Parses wg0.json, which is also wg-easy's backup format. The clients' private keys in it are never used."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

@@ -3,8 +3,6 @@
 It works out what the commands in PostUp and the other hooks are for, and what replaces them. It never runs them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 

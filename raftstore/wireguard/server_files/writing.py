@@ -1,7 +1,5 @@
 """Writes a `wg-quick` file that lets one plain server replace the gateways."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from ipaddress import ip_network
 

@@ -1,7 +1,5 @@
 """The rules of `balanced` mode, with real nodes. Each test controls what the data paths receive."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

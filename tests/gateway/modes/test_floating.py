@@ -1,7 +1,5 @@
 """The rules of `floating` mode, with real nodes and a network that the test controls."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

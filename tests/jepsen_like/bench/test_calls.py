@@ -1,7 +1,5 @@
 """Tests of the calls that the README teaches: that they do their job on real nodes, and their table."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Any
 

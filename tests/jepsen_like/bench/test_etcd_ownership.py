@@ -1,7 +1,5 @@
 """The peers that build session ownership on etcd must do the job that their rows claim."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing

@@ -1,7 +1,5 @@
 """Tests of the table of trial figures."""
 
-from __future__ import annotations
-
 import dataclasses
 import io
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the benchmark's histogram: quantiles, precision and merging."""
 
-from __future__ import annotations
-
 import json
 import random
 

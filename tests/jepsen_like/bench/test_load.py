@@ -1,7 +1,5 @@
 """Tests of the benchmark's callers, which run against a dictionary instead of a real cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Tests of the `pauses` trial: how it measures a turn, and each event on real nodes with a few handles."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -1,7 +1,5 @@
 """The order of the benchmark's measurements."""
 
-from __future__ import annotations
-
 import pytest
 
 from jepsen_like.bench.plan import BenchPlan, Case, cases_of

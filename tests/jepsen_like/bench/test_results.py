@@ -1,7 +1,5 @@
 """Tests of the reports that the benchmark writes about a made-up run."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

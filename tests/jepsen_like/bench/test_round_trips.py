@@ -1,7 +1,5 @@
 """Tests of the trial that counts round trips. On the virtual clock, only the links' delay takes time."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Runs the benchmark on real processes for half a second, and interrupts it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

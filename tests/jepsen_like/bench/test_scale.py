@@ -1,7 +1,5 @@
 """Tests of the trial with very many sessions, at a small size on real processes, and of how its figures are judged."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from collections.abc import Iterator

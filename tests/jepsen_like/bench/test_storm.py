@@ -1,7 +1,5 @@
 """Tests of the reconnect storm: its clients, its sums, and each kind on real nodes with a few clients."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -1,7 +1,5 @@
 """Tests of the calculations of the trials, and of each trial on real nodes at its smallest size."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import tempfile

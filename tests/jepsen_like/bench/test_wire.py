@@ -1,7 +1,5 @@
 """Tests of the benchmark's minimal clients, with messages that a socket may split anywhere."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections.abc import Awaitable, Callable

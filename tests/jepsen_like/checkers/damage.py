@@ -1,7 +1,5 @@
 """Corrupts the runs that `reference` generates, for the checker tests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

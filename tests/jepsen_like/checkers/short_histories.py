@@ -1,7 +1,5 @@
 """Builds short histories event by event, for the tests of the checkers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from jepsen_like.history import Event

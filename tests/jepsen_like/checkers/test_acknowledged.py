@@ -3,8 +3,6 @@
 The last tests apply random damage to exercise all checkers.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from random import Random
 from typing import Any

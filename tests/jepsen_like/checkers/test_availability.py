@@ -1,7 +1,5 @@
 """Tests of the checker that measures gaps in the service, and the recovery from faults."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from jepsen_like.checkers import availability

@@ -1,7 +1,5 @@
 """Tests of the rules for logins with `replace=False`."""
 
-from __future__ import annotations
-
 import pytest
 
 from jepsen_like.checkers import host_rules

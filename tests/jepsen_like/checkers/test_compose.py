@@ -1,7 +1,5 @@
 """Tests of all checkers together."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

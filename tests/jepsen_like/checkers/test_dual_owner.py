@@ -1,7 +1,5 @@
 """Tests of the checker that finds two owners of one session. It reports only what is certain."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

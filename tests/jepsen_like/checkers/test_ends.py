@@ -1,7 +1,5 @@
 """Tests of the rules for `end`."""
 
-from __future__ import annotations
-
 import pytest
 
 from jepsen_like.checkers import ends, host_rules

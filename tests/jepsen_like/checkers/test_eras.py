@@ -1,7 +1,5 @@
 """Tests of how the checkers judge a run in which a cluster was restored."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

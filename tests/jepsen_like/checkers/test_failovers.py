@@ -1,7 +1,5 @@
 """Tests of the checker that compares takeovers with the leases that the former owner has reported."""
 
-from __future__ import annotations
-
 import pytest
 
 from jepsen_like.checkers import failovers

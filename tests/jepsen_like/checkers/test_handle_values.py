@@ -1,7 +1,5 @@
 """Tests that each event of a simulated server reaches the model of values."""
 
-from __future__ import annotations
-
 import pytest
 
 from jepsen_like.checkers import handle_values

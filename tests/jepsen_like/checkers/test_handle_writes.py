@@ -1,7 +1,5 @@
 """Tests of the checker for last values, logouts and starved calls."""
 
-from __future__ import annotations
-
 import pytest
 
 from jepsen_like.checkers import handle_writes

@@ -1,7 +1,5 @@
 """Tests of what the checkers of handles and of hosts' calls excuse, and what they do not."""
 
-from __future__ import annotations
-
 import pytest
 
 from jepsen_like.checkers import handles, host_rules

@@ -1,7 +1,5 @@
 """Tests of the checker that allows one leader per term."""
 
-from __future__ import annotations
-
 from jepsen_like.checkers import leaders
 from jepsen_like.history import Event
 from tests.jepsen_like.checkers.short_histories import at, numbered

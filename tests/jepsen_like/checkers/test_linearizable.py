@@ -1,7 +1,5 @@
 """Tests whether one order of all operations on a session can explain the answers, for valid and invalid histories."""
 
-from __future__ import annotations
-
 import math
 import time
 from typing import Any

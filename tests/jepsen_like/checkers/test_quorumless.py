@@ -1,7 +1,5 @@
 """Tests of the checker for nodes without a majority."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

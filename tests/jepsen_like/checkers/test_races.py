@@ -1,7 +1,5 @@
 """Tests of the rules for reconnects that race at different nodes."""
 
-from __future__ import annotations
-
 import pytest
 
 from jepsen_like.checkers import races

@@ -1,7 +1,5 @@
 """Compares our search for a valid order with detangle's, and with one that tries every order. All must agree."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Sequence
 from random import Random

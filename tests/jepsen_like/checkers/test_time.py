@@ -1,7 +1,5 @@
 """Tests of the checker for cluster time and session expiry, on handwritten trails with one error each."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the audit trail checkers, which verify the hash chain and the session versions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of what a verdict shows: the worst errors with their totals, and what the run covered."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

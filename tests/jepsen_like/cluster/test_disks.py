@@ -1,7 +1,5 @@
 """Tests of disks that lose power. If this machine cannot have such disks, the tests are skipped."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

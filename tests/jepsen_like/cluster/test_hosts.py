@@ -1,7 +1,5 @@
 """Tests of both kinds of hosts, namespaces and loopback. A cut must stop what it names, and nothing else."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

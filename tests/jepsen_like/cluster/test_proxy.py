@@ -1,7 +1,5 @@
 """Tests of the proxies between nodes on loopback, which cut and delay connections."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Tests of what the runner writes into the history about nodes without a majority."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from pathlib import Path
 

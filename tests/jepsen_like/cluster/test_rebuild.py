@@ -1,7 +1,5 @@
 """Tests that a node that refuses its damaged files is rebuilt, and that the history records it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

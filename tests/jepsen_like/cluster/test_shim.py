@@ -1,7 +1,5 @@
 """Tests of the shim, which skews a process's clocks and makes its disk fail."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The same partition gives plain PySyncObj two owners and raftstore only one, judged by the same checker."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

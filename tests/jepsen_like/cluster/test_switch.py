@@ -1,7 +1,5 @@
 """Tests of the packet switch's decisions, which depend only on its seed."""
 
-from __future__ import annotations
-
 import random
 
 from jepsen_like.cluster import switch

@@ -1,7 +1,5 @@
 """Tests of damage to the files of a stopped node."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from jepsen_like.nemeses.disk import damage, written_bytes

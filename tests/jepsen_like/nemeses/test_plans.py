@@ -1,7 +1,5 @@
 """Tests of fault plans, which depend only on the seed and keep faults of one family apart."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import random

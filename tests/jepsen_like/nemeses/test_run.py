@@ -1,7 +1,5 @@
 """Tests that fault plans are carried out and recorded in the history, and that all faults are healed."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Sequence

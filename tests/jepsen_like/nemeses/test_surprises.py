@@ -1,7 +1,5 @@
 """Tests that a run fails if the cluster breaks a rule of an upgrade or of a restore."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the pages in a real browser, with mouse and keyboard. The browser must not report any error."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Tests of the report of a run. For a damaged run, the report shows as much as possible."""
 
-from __future__ import annotations
-
 import builtins
 import importlib.util
 import json

@@ -1,7 +1,5 @@
 """Tests of the server for a store of runs. It must list and serve the runs, and nothing else."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

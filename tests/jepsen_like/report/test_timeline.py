@@ -1,7 +1,5 @@
 """Tests of the data in the timeline page, which shows who owned each session and when."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of the command line: its arguments, its errors, and the command that repeats a run."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 

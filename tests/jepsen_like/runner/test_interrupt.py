@@ -1,7 +1,5 @@
 """Tests that an interrupted run cleans up after itself, and that the next run cleans up after a killed one."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of what the observers of a real run record."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

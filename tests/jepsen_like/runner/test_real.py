@@ -1,7 +1,5 @@
 """Short runs on real processes, with whichever kind of host this machine supports. Nothing may be left behind."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests of workloads, which choose the operations of a run from its seed."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

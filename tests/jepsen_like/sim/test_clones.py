@@ -1,7 +1,5 @@
 """A cloned machine is refused and stops, and the simulator starts one only while all peers reach the original."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

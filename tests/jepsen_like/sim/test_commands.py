@@ -1,7 +1,5 @@
 """Tests of the simulator's command line."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

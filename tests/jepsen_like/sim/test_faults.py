@@ -1,7 +1,5 @@
 """Tests of simulated faults of operators, disks and copied processes. The cluster must keep its promises."""
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import replace
 

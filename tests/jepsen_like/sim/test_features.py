@@ -1,7 +1,5 @@
 """Tests of features that only some seeds use."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """The simulator's links keep the contract of the real ones: which nodes are connected, and what arrives."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

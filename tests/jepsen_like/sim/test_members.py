@@ -1,7 +1,5 @@
 """Tests of simulated clusters whose members and disks change."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from jepsen_like.sim.cluster.maps import Maps, has_majority

@@ -1,7 +1,5 @@
 """Tests of `floating` and `balanced` mode in the simulator."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from dataclasses import replace

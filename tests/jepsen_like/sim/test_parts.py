@@ -1,7 +1,5 @@
 """Tests of each part of the simulator, because a faulty simulator would find no errors."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from contextlib import nullcontext

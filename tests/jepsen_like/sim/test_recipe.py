@@ -1,7 +1,5 @@
 """Tests of the manual's recipe as a program in the simulator."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import re

@@ -1,7 +1,5 @@
 """Tests of simulated clusters that permanently lose their majority and are restored."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of whole simulated runs, which must pass and must be repeatable."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

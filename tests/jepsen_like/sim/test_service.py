@@ -1,7 +1,5 @@
 """Tests of the simulator's checks of availability."""
 
-from __future__ import annotations
-
 import pytest
 
 from jepsen_like.sim.gateways.attaches import Attaches

@@ -1,7 +1,5 @@
 """Tests of the protocol level's rise, when it meets a rollback or a change of the members."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

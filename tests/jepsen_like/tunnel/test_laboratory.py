@@ -1,7 +1,5 @@
 """The gateway laboratory detects two gateways that carry one client, and raises no false alarms."""
 
-from __future__ import annotations
-
 import io
 import itertools
 import json

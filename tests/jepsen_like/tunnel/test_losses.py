@@ -1,7 +1,5 @@
 """The benchmark against a plain server: how it counts losses, and that it can run a row."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The opening and one round of faults on real nodes and workers."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """From the journals of workers to a verdict, without a cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Clients that read heavily: each may run a few listings, and each event loop iteration does bounded work."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The API of the node itself: status, health, drain, leadership, outcomes, audit stream and metrics."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

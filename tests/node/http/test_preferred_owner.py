@@ -1,7 +1,5 @@
 """Every response about a session has `preferred_owner`: the node that should own it, regardless of who does now."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What each certificate is allowed to do at the API. Each role is tested over a real TLS connection."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pwd

@@ -1,7 +1,5 @@
 """The API server itself: sockets, certificates, bounds on connections, and protection from browsers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import resource

@@ -1,7 +1,5 @@
 """Session operations over real HTTP, and the response for each outcome."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from pathlib import Path

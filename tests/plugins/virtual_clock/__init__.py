@@ -13,8 +13,6 @@ The clock restarts from the real time with each file, and wherever it changes wi
 nodes through a fixture must all use the same clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import nullcontext
 

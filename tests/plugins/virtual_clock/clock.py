@@ -5,8 +5,6 @@ parks itself, so there is no instant in which work is on its way and nobody is b
 kernel, so the clock asks the kernel about each parked loop before it jumps.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import select

@@ -5,8 +5,6 @@ program that hangs. So it moves in small steps, and only while the kernel report
 steps and never measures, so a stall of the machine costs at most one.
 """
 
-from __future__ import annotations
-
 import _thread
 import contextlib
 import threading

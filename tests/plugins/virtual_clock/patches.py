@@ -3,8 +3,6 @@
 `Event`, `Queue`, `Semaphore` and `Future` wait on a `Condition`, so they need no patch of their own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

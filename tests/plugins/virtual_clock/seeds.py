@@ -4,8 +4,6 @@ A node derives them from its incarnation, which must differ from that of every o
 id, the node's id and the number of its start. It does not depend on the order in which threads start different nodes.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 from collections import defaultdict

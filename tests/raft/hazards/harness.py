@@ -6,8 +6,6 @@ to the caller. The state machine is a toy. `acquire(session, who)` succeeds for 
 appends to the history.
 """
 
-from __future__ import annotations
-
 from tests.raft.hazards.hazard_links import Answers
 from tests.raft.hazards.our_driver import Ours
 from tests.raft.hazards.stock_driver import Stock, StockSessions, StockTransport, virtual_stock_time

@@ -2,8 +2,6 @@
 steps that many schedules have in common.
 """
 
-from __future__ import annotations
-
 import collections
 from abc import ABC, abstractmethod
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Runs schedules on the hardened class, with disks in memory and real encoded messages."""
 
-from __future__ import annotations
-
 import collections
 import random
 from typing import Any

@@ -1,7 +1,5 @@
 """Runs schedules on the stock class. Its logic is unchanged, but its clock, randomness and links are replaced."""
 
-from __future__ import annotations
-
 import contextlib
 import pickle
 import random

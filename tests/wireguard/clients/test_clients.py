@@ -1,7 +1,5 @@
 """Tests of what a new client gets, and of the messages that report what a machine lacks."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftstore.errors import InvalidArgument

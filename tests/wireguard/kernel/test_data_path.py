@@ -4,8 +4,6 @@ Once connected, clients may no longer initiate handshakes (`User.mute`). Their p
 new gateway initiates one, and no test needs to measure how long that takes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

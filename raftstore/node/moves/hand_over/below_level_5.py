@@ -4,8 +4,6 @@ It is an ordinary migration, with one commit for each step. The other node then 
 (`Claim._fetch_slowly`).
 """
 
-from __future__ import annotations
-
 import logging
 
 from raftstore.core.hand_over_messages import HAND_OVER_AGAIN_MS, Declined, HandOverRequest, Migrated

@@ -1,7 +1,5 @@
 """The packets that a gateway needs the firewall to accept, and the rules to add for those that it drops."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import asdict
 from ipaddress import collapse_addresses, ip_network

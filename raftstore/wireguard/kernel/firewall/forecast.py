@@ -3,8 +3,6 @@
 Rules that it deletes when it stops disappear immediately. Rules that it only adds disappear at the next boot.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections import Counter
