@@ -35,6 +35,7 @@ from jepsen_like.sim.mutants.levels import LEVEL_MUTANTS
 from jepsen_like.sim.mutants.lifetimes import LIFETIME_MUTANTS
 from jepsen_like.sim.mutants.members import MEMBER_MUTANTS
 from jepsen_like.sim.mutants.modes import MODE_MUTANTS, MODE_OF
+from jepsen_like.sim.mutants.next_attempts import NEXT_ATTEMPT_MUTANTS
 from jepsen_like.sim.mutants.node import NODE_MUTANTS
 from jepsen_like.sim.mutants.ownership import OWNERSHIP_MUTANTS
 from jepsen_like.sim.mutants.promises import PROMISE_MUTANTS
@@ -55,6 +56,7 @@ SUBJECTS: dict[str, dict[str, Defect]] = {
     "The rules of `attach`": ATTACH_MUTANTS,
     "`SessionHost`": HOST_MUTANTS | CLAIM_MUTANTS | END_MUTANTS,
     "Hand-overs": HAND_OVER_MUTANTS,
+    "A call's next attempt": NEXT_ATTEMPT_MUTANTS,
     "How long a session lasts": LIFETIME_MUTANTS,
     "Handles beside `promise`": PROMISE_MUTANTS,
     "Workers": WORKER_MUTANTS,

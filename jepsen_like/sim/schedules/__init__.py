@@ -14,6 +14,7 @@ from jepsen_like.sim.schedules.leadership import LEADERSHIP_SCHEDULES
 from jepsen_like.sim.schedules.levels import LEVEL_SCHEDULES
 from jepsen_like.sim.schedules.losses import LOSS_SCHEDULES
 from jepsen_like.sim.schedules.members import MEMBER_SCHEDULES
+from jepsen_like.sim.schedules.next_attempts import NEXT_ATTEMPT_SCHEDULES
 from jepsen_like.sim.schedules.nodes import NODE_SCHEDULES
 from jepsen_like.sim.schedules.ownership import OWNERSHIP_SCHEDULES
 from jepsen_like.sim.schedules.pauses import PAUSE_SCHEDULES
@@ -37,6 +38,7 @@ SCHEDULES: dict[str, Schedule] = {
     **LEVEL_SCHEDULES,
     **LOSS_SCHEDULES,
     **MEMBER_SCHEDULES,
+    **NEXT_ATTEMPT_SCHEDULES,
     **NODE_SCHEDULES,
     **OWNERSHIP_SCHEDULES,
     **PAUSE_SCHEDULES,

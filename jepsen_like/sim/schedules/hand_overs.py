@@ -152,7 +152,7 @@ def owner_dies_after_its_response(run: ScriptedRun) -> None:
 def roam_during_an_end(run: ScriptedRun) -> None:
     """One node ends the session, but its operation is slow. Meanwhile the client reconnects at another one."""
     stage = Stage(run)
-    stage.load.begin(END, stage.taker, stage.client, Usual())
+    stage.load.begin(END, stage.taker, stage.client, Usual(0))
     stage.until_offered()
     deliver = stage.mute(stage.taker)
     stage.roam(stage.third)
