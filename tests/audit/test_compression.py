@@ -205,6 +205,8 @@ def test_the_trail_continues_after_a_compressed_file_if_the_newer_ones_are_gone(
 def test_files_that_are_compressed_after_their_listing_still_verify(rig):
     listed = rig.files()
     tidy(compressing(rig))
+    assert_is_compressed(rig)
+    assert set(listed) - set(rig.files()) == set(listed[:-2]) != set()
     report = verify_files(listed, rig.disk)
     assert (report.problems, report.first, report.last) == ([], 1, LAST)
 

@@ -170,10 +170,19 @@ def test_advice_lists_three_names_with_commas(cluster, address, monkeypatch):
     assert "vpn-1, vpn-2 and vpn-3 did not answer" in ask(address, "state")["advice"]
 
 
-def test_the_advice_does_not_repeat_the_headline(cluster, serve):
+@pytest.mark.parametrize(
+    ("leader", "headline", "cause"),
+    [(None, "The VPN is down", "No node has a majority"), ("vpn-1", "The VPN may be down", "No gateway is healthy")],
+)
+def test_the_advice_is_the_verdict_of_the_command_without_the_headline(cluster, serve, leader, headline, cause):
     with_clients(cluster, {})
     cluster.maps.append(first_map())
     for node in cluster.nodes.values():
-        node.leader = None
-    state = ask(serve(), "state")
-    assert state["headline"] == "The VPN is down" and "VPN is down" not in state["advice"] != ""
+        node.leader = leader
+        node.extra_status = {"clients": {}, "fitness": "unable", "trouble": "its key is wrong"}
+    state, verdict = ask(serve(), "state"), cluster.run("status").stdout.splitlines()[-1]
+    assert state["headline"] == headline
+    assert headline.lower() in verdict.lower() and headline.lower() not in state["advice"].lower()
+    first_sentence, _, details = state["advice"].partition(". ")
+    assert first_sentence.startswith(cause)
+    assert f"{details}." == verdict.partition(". ")[2]
