@@ -31,7 +31,6 @@ python_maximum_signature_line_length = 90  # A longer signature gets one line fo
 # Python's own types have no page here. Every type of raftstore that a signature names must have one.
 nitpick_ignore_regex = [("py:.*", r"(asyncio|collections|os|pathlib|ssl|typing)\..*")]
 nitpick_ignore = [
-    ("py:class", "ClientState"),  # A Literal type, whose values its field documents.
     ("py:class", "raftstore.gate.gate.Passage"),  # Only private arguments have this type.
     ("py:class", "raftstore.system.clock.Clock"),  # Only tests and the simulator pass this and the next.
     ("py:class", "raftstore.node.environment.Environment"),

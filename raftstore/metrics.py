@@ -4,19 +4,16 @@ import asyncio
 import threading
 from collections.abc import Iterator
 from concurrent.futures import Future, wait
-from typing import TYPE_CHECKING
 
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from raftstore.errors import InvalidArgument, Unavailable
+from raftstore.node.blocking import BlockingNode
 from raftstore.node.http.metrics import status_metrics, up_metric
 from raftstore.node.node import Node
+from raftstore.status import Status
 from raftstore.system.threads import NoThreadError, fulfil, start_thread
-
-if TYPE_CHECKING:
-    from raftstore.node.blocking import BlockingNode
-    from raftstore.status import Status
 
 __all__ = ["NodeCollector"]
 

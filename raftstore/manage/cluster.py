@@ -38,6 +38,7 @@ from raftstore.manage.views import (
     log_ends,
     member_ids,
 )
+from raftstore.members import ClusterMap
 from raftstore.status import Status
 from raftstore.system.shell import quoted
 from raftstore.system.text_files import expanded
@@ -46,7 +47,6 @@ from raftstore.version import OLDEST_SUPPORTED
 if TYPE_CHECKING:
     from raftstore.client import Client
     from raftstore.manage.credentials import Credentials
-    from raftstore.members import ClusterMap
 
 TIMEOUT_DEFAULT_S = 5.0
 PROBE_TIMEOUT_S = 2.0  # the default time that a node has to report its status
