@@ -43,11 +43,22 @@ def require_linux() -> None:
         raise _needs_linux()
 
 
+def require_gil() -> None:
+    """Raise PlatformError unless this process runs with the GIL, because our threads share state without locks."""
+    # A free-threaded build also enables the GIL for a moment while it imports an extension. Only the flag is for good.
+    if not sys._is_gil_enabled() or sys.flags.gil != 1:
+        raise PlatformError(
+            "raftstore needs the GIL, and this Python is a free-threaded build; "
+            "use the standard build, or start this one with PYTHON_GIL=1"
+        )
+
+
 def require_node_platform() -> None:
     """Raise PlatformError unless a node can run in this process."""
     import msgpack  # Most commands start without it.
 
     require_linux()
+    require_gil()
     # msgpack silently falls back to Python if its extension does not load. The ownership machine shares packers
     # between threads, which is safe only in C.
     if msgpack.Packer.__module__ == "msgpack.fallback":

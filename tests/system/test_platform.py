@@ -10,6 +10,7 @@ import fcntl
 import os
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 
@@ -32,6 +33,7 @@ for module, names in (
         vars(module).pop(name, None)
 sys.platform = "darwin"
 """
+WITHOUT_GIL = "import sys; sys._is_gil_enabled = lambda: False; "
 COMMAND = "from raftstore.__main__ import run; run()"
 NODE = "from raftstore import ClusterConfig, Node; Node(ClusterConfig.load('cluster.conf'), 'vpn-1')"
 F_FULLFSYNC = 51
@@ -98,6 +100,18 @@ def test_a_node_refuses_msgpack_in_pure_python(cluster):
     """Threads share packers, so the nodes of one process would diverge."""
     last_line = python(NODE, cwd=cluster, MSGPACK_PUREPYTHON="1").stderr.splitlines()[-1]
     assert "C extension of msgpack" in last_line and "MSGPACK_PUREPYTHON" in last_line
+
+
+def test_a_node_refuses_to_run_without_the_gil(cluster):
+    last_line = python(WITHOUT_GIL + NODE, cwd=cluster).stderr.splitlines()[-1]
+    assert "needs the GIL" in last_line and "PYTHON_GIL=1" in last_line
+
+
+def test_a_gil_that_only_an_import_has_enabled_is_not_enough(monkeypatch):
+    free_threaded = SimpleNamespace(_is_gil_enabled=lambda: True, flags=SimpleNamespace(gil=None))
+    monkeypatch.setattr(platform, "sys", free_threaded)
+    with pytest.raises(platform.PlatformError, match="needs the GIL"):
+        platform.require_node_platform()
 
 
 @pytest.mark.parametrize("statement", ["from raftstore import Node", "from raftstore.client import Client"])
