@@ -8,7 +8,6 @@ The mounts are in a mount namespace of this process and its children, so they va
 This needs root on the machine, because root in a user namespace may not mount file systems from files.
 """
 
-import ctypes
 import fcntl
 import os
 import struct
@@ -19,7 +18,6 @@ from pathlib import Path
 from raftstore.system.programs import which
 
 DISK_BYTES = 96 << 20  # for each node, in a sparse file
-_CLONE_NEWNS = 0x00020000
 _EXT4_IOC_SHUTDOWN = 0x8004587D
 _NO_LOG_FLUSH = struct.pack("I", 2)
 _OPTIONS = "loop,noauto_da_alloc,commit=600"
@@ -89,8 +87,10 @@ def _need(*tools: str) -> None:
 def _own_mount_namespace() -> None:
     if os.geteuid() != 0:
         raise DiskError("only root can mount file systems")
-    if ctypes.CDLL(None, use_errno=True).unshare(_CLONE_NEWNS) != 0:
-        raise DiskError(f"cannot create a mount namespace: {os.strerror(ctypes.get_errno())}")
+    try:
+        os.unshare(os.CLONE_NEWNS)
+    except OSError as problem:
+        raise DiskError(f"cannot create a mount namespace: {problem.strerror}") from problem
     _run("mount", "--make-rprivate", "/")
 
 

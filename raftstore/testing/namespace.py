@@ -5,7 +5,6 @@ or root inside `unshare --user --map-root-user --net`.
 """
 
 import contextlib
-import ctypes
 import os
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -17,7 +16,6 @@ from raftstore.testing.waiting import WaitFailed, wait_until
 
 READY_WAIT_S = 5.0
 READY_POLL_S = 0.002
-_CLONE_FS = 0x200
 # Each host gets its own gates and `wireguard-go` device names. These mounts may fail in a restricted root.
 _MOUNTS = "mount -t bpf bpf /sys/fs/bpf; cd /run; mkdir -p wireguard; mount -t tmpfs tmpfs wireguard"
 
@@ -30,6 +28,15 @@ def wait_started(process: ChildProcess, is_ready: Callable[[], bool], problem: s
             return
     process.kill()
     raise CommandError(problem)
+
+
+def _enter(namespace: int) -> None:
+    """Move the calling thread into the namespace with this descriptor."""
+    try:
+        os.unshare(os.CLONE_FS)  # Otherwise the whole process would have to switch mount namespaces.
+        os.setns(namespace)
+    except OSError as problem:
+        raise CommandError(f"cannot enter the host's namespace: {problem.strerror}") from problem
 
 
 class Namespace(ChildProcess):
@@ -60,12 +67,9 @@ class Namespace(ChildProcess):
         """Call a function on this host. A socket that it creates there can be used in any thread."""
 
         def work() -> T:
-            kernel = ctypes.CDLL(None, use_errno=True)
-            kernel.unshare(_CLONE_FS)  # Otherwise the whole process would have to switch mount namespaces.
             for kind in ("mnt", "net"):
-                with open(f"/proc/{self.pid}/ns/{kind}") as handle:
-                    if kernel.setns(handle.fileno(), 0) != 0:
-                        raise CommandError(f"setns: {os.strerror(ctypes.get_errno())}")
+                with open(f"/proc/{self.pid}/ns/{kind}") as namespace:
+                    _enter(namespace.fileno())
             return function()
 
         with ThreadPoolExecutor(1) as thread:  # so that the other threads stay where they are

@@ -152,8 +152,7 @@ def _begin(
     `within` is the `nsenter` prefix. `talk` replaces standard input and output.
     """
     gc.freeze()  # A collection would touch, and so copy, all memory that this process shares with the original.
-    kernel = ctypes.CDLL(None)
-    kernel.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     os.close(forkserver._forkserver._forkserver_alive_fd)  # type: ignore[attr-defined]
     os.setsid()
     for path, descriptor in ((stdout, 1), (stderr, 2)):
@@ -162,8 +161,7 @@ def _begin(
         os.dup2(talk.fileno(), 1)
         sys.stdin = talk.makefile()
     for namespace in [os.open(f"/proc/{within[2]}/ns/{NAMESPACES[option]}", 0) for option in within[3:-1]]:
-        if kernel.setns(namespace, 0) != 0:
-            raise OSError(f"{within} is not possible")
+        os.setns(namespace)
         os.close(namespace)
     os.environ.clear()
     os.environ.update(env)
