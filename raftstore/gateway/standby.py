@@ -42,7 +42,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Collection, Iterable, Mapping
 from enum import Enum, auto
-from itertools import chain, filterfalse, islice
+from itertools import batched, chain, filterfalse, islice
 
 from raftstore.gateway.client_table import ClientTable
 from raftstore.gateway.data_path import WarmClient, WarmPath
@@ -276,8 +276,8 @@ class WarmStandby:
         """
         self._outdated |= dict.fromkeys(others)  # in case the anchor leaves again
         with contextlib.suppress(Exception):
-            for start in range(0, len(others), WARM_AT_ONCE):
-                await self._cool(others[start : start + WARM_AT_ONCE])
+            for some in batched(others, WARM_AT_ONCE, strict=False):
+                await self._cool(some)
 
     async def _await_takeover(self) -> None:
         polls = 0

@@ -43,6 +43,7 @@ clients when its lease expires.
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from itertools import batched
 from typing import Any
 
 from raftstore.errors import RaftstoreError, Rejected
@@ -519,8 +520,8 @@ def _as_served_by(node_id: str, served: Session | None, current: Session | None)
 async def _for_all(session_ids: list[str], work: Callable[[str], Awaitable[None]], at_once: int) -> None:
     """Run `work` for every session. If any call fails, pause before the next round and raise the first error."""
     errors: list[BaseException] = []
-    for start in range(0, len(session_ids), at_once):
-        outcomes = await asyncio.gather(*map(work, session_ids[start : start + at_once]), return_exceptions=True)
+    for some in batched(session_ids, at_once, strict=False):
+        outcomes = await asyncio.gather(*map(work, some), return_exceptions=True)
         errors += filter(None, outcomes)
     if errors:
         await asyncio.sleep(COMPARE_S)  # Each rejection creates an audit event.

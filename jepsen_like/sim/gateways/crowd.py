@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from itertools import batched
 from random import Random
 
 from jepsen_like.sim.cluster.process import Process
@@ -32,7 +33,7 @@ class SimCrowd(Clients):
         numbers = range(self._added, self._added + count)
         self._added += count
         entries = [(f"{Gateway.prefix}c{i}", self._entry(b"10.1.%d.%d" % divmod(i, 256))) for i in numbers]
-        self._begin([dict(entries[i : i + CHANGES_AT_ONCE]) for i in range(0, count, CHANGES_AT_ONCE)], 0)
+        self._begin([dict(some) for some in batched(entries, CHANGES_AT_ONCE, strict=False)], 0)
 
     def remove(self, rng: Random) -> str:
         """Remove most clients as fast as possible, or most of one gateway's so that it is always releasing one."""

@@ -8,6 +8,7 @@ from base64 import b64encode
 from collections import Counter
 from collections.abc import Awaitable, Mapping
 from inspect import Parameter, getdoc, signature
+from itertools import batched
 from typing import TYPE_CHECKING, TypedDict, Unpack, cast
 
 import orjson
@@ -190,9 +191,9 @@ class SessionHandlers(Handlers):
         """Serialize the page in slices, because doing it in one go would block the node's event loop."""
         found = await self._node.list_sessions(limit=limit, **options)
         written: list[bytes] = []
-        for begin in range(0, len(found), WRITTEN_AT_ONCE):
+        for some in batched(found, WRITTEN_AT_ONCE, strict=False):
             await self._turns.next()
-            for session in found[begin : begin + WRITTEN_AT_ONCE]:
+            for session in some:
                 written.append(orjson.dumps(self._shown(session, shows_values)))
         following = orjson.dumps(found[-1].session_id if len(found) >= limit else None)
         body = b'{"sessions":[%b],"next":%b}\n' % (b",".join(written), following)

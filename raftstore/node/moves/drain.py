@@ -13,9 +13,11 @@ second owner. Many migrations share one operation (`bulk_moves.py`).
 import asyncio
 import logging
 from abc import ABC, abstractmethod
+from collections.abc import Sequence
 from contextlib import suppress
 from copy import copy
 from functools import partial
+from itertools import batched
 
 from raftstore.core.proposals import Request, Requests
 from raftstore.errors import InvalidArgument, OutcomeUnknown, RaftstoreError, Rejected, Unavailable
@@ -282,17 +284,17 @@ class Drain(DrainBase):
         """Move the sessions that need no release, without a task for each. Returns those that need individual moves."""
         left: list[str] = []
 
-        async def move(part: list[str]) -> bool:
+        async def move(part: Sequence[str]) -> bool:
             settled = await self._move_part(progress, part)
             left.extend(session_id for session_id in part if session_id not in settled)
             await asyncio.sleep(0)  # The part may have had nothing to wait for.
             return True
 
-        size = self._bulk.sessions_max
-        await for_each([mine[at : at + size] for at in range(0, len(mine), size)], move, PARTS_AT_ONCE)
+        parts = list(batched(mine, self._bulk.sessions_max, strict=False))
+        await for_each(parts, move, PARTS_AT_ONCE)
         return left
 
-    async def _move_part(self, progress: DrainProgress, part: list[str]) -> set[str]:
+    async def _move_part(self, progress: DrainProgress, part: Sequence[str]) -> set[str]:
         """Move these sessions with one operation per target. Returns those that were counted as moved or failed."""
         runtime = self._runtime
         placement = successors(runtime)

@@ -11,7 +11,7 @@ files.
 import asyncio
 import heapq
 from collections.abc import Callable
-from itertools import islice, takewhile
+from itertools import batched, islice, takewhile
 
 from raftstore.audit.lines import Line
 from raftstore.audit.trail import AuditTrail
@@ -148,16 +148,14 @@ class Listings:
         runs: list[tuple[str, ...]] = []
         frozen = sessions.freeze()
         try:
-            ids = iter(frozen)
-            while run := tuple(sorted(islice(ids, IDS_AT_ONCE))):
-                runs.append(run)
+            for some in batched(frozen, IDS_AT_ONCE, strict=False):
+                runs.append(tuple(sorted(some)))
                 await self._turns.next()
         finally:
             frozen.release()
-        merged = heapq.merge(*runs)
         pages: list[tuple[str, ...]] = []
-        while some := tuple(islice(merged, IDS_AT_ONCE)):
-            pages += [some[begin : begin + RECORDS_AT_ONCE] for begin in range(0, len(some), RECORDS_AT_ONCE)]
+        for some in batched(heapq.merge(*runs), IDS_AT_ONCE, strict=False):
+            pages += batched(some, RECORDS_AT_ONCE, strict=False)
             await self._turns.next()
         order.fill(pages)
         return order

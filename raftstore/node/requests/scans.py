@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
-from itertools import islice
+from itertools import batched
 
 from raftstore.errors import Rejected, Unavailable
 from raftstore.node.requests.admission import Admission
@@ -38,8 +38,7 @@ async def living_sessions(runtime: Admission, owner: str) -> AsyncIterator[Sessi
     may_match = sessions.may_match(owner, None)
     frozen = sessions.freeze()  # This view does not change while we read it. A copy would take too long.
     try:
-        ids = iter(frozen)
-        while some := list(islice(ids, SCAN_BATCH)):
+        for some in batched(frozen, SCAN_BATCH, strict=False):
             for session_id in filter(may_match, some):
                 record = living(runtime, session_id, owner)
                 if record is not None:

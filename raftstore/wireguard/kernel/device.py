@@ -6,6 +6,7 @@ import socket
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from dataclasses import dataclass, field, replace
+from itertools import batched
 
 from raftstore.config import Address, WireguardTable
 from raftstore.config.tables import IPV4_MTU_MIN, IPV6_MTU_MIN
@@ -216,9 +217,7 @@ class Device:
 
     def remove(self, keys: Iterable[str]) -> None:
         """Stop serving these clients. Once this returns, the device drops their packets. Unknown keys are ignored."""
-        keys = list(keys)
-        for start in range(0, len(keys), AT_ONCE):
-            some = keys[start : start + AT_ONCE]
+        for some in batched(list(keys), AT_ONCE, strict=False):  # a copy, because `keys` may be a view of our own
             self.revision += 1
             run("wg", "set", self.name, *(word for key in some for word in ("peer", key, "remove")))
             for key in some:
