@@ -16,7 +16,7 @@ from raftstore.manage.views import Unanswered
 from raftstore.node.http.metrics import ApiMetrics, describe_metrics
 from raftstore.testing.waiting import until
 from tests.support.prometheus import METRICS_IN_RULES, RULES, Recording, promtool
-from tests.support.statuses import lease_status, peer_status
+from tests.support.statuses import address_status, lease_status, peer_status
 
 pytestmark = pytest.mark.real_clock
 
@@ -58,7 +58,7 @@ FULL_DISK = {"name": "disk", "verdict": "problem", "detail": "it is full", "reme
 
 
 def address(state, epoch=1):
-    return {"address": {"state": state, "epoch": epoch, "announced_at": None, "problem": "the cloud refuses"}}
+    return {"address": address_status(state, epoch=epoch, announced_at=None, problem="the cloud refuses")}
 
 
 def traffic(unanswered, *, silent=0, is_answering=False):

@@ -4,9 +4,9 @@ A node renews its lease only over its direct connection to the leader. If the li
 leader keeps its lease and the other gateway loses its own. In `floating` mode, these rules make sure that the survivor
 is the gateway that should serve. The *holder* is the owner of the virtual IP.
 
-1. **Step aside.** A witness, or a node that withholds its lease, hands over immediately, because only a node that has
+1. **Step aside.** A witness, or a node that takes no lease, hands over immediately, because only a node that has
    joined can end expired sessions and leases. This is the only rule in a cluster without a virtual IP. Leadership then
-   leaves only a witness, and a node that is stopping, has given up or has a disk problem.
+   leaves only a witness, and a node that is stopping, has given up, has a disk problem or waits for a held member.
 2. **Follow.** The leader hands over to the holder once a move has finished. If leadership has moved away from a holder,
    an operator or a failure caused that, so it returns only after a delay.
 3. **Rescue.** If the leader has withdrawn from the holder's short lease and no majority follows, the holder is alive
@@ -93,7 +93,7 @@ class Leadership:
             return
         if core.is_witness:
             self._hand_over(self._targets_for_witness(cluster_map, holder, now_ns))
-        elif core.lease.why_withheld is not None:
+        elif core.lease.why_withheld is not None or core.raft.stands_back:
             self._hand_over(owner for owner in self._ready_owners(cluster_map) if self._lease_left_ms(owner))
         elif holder is None:
             return

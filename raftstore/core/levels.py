@@ -2,11 +2,16 @@
 
 **Below `LEVEL_SERVED`** a node replays its log by the old rules, replicates and votes, but takes no lease. It accepts
 no request without one, so no feature has to check for a lower level. The stored data must open, so a leader raises such
-a level at once. It waits for no absent member, and checks no setting. A leader of the last release does not do that
-unprompted, so its followers ask it, and it agrees once all members are connected.
+a level at once. It waits for no absent member, and checks no setting.
 
-**Above it** the leader proposes the next level as soon as every member is up to date, and has announced that level on
-its current connection. An operator holds a node back with `HOLD_VARIABLE`, which lowers what the node announces.
+**A connected member that is held below that level prevents this,** because the rise would shut it out, and only such
+nodes serve so far. This node then names that member, and leaves elections to the others. It leads only if they ask it
+to, or if none of them can win, and then it hands over to one that has a lease. Refusing to lead at all would stop the
+cluster: this node's log may be the only complete one, and a witness keeps asking the same member to take over.
+
+**From `LEVEL_SERVED` on** the leader proposes the next level as soon as every member is up to date, and has announced
+that level on its current connection. An operator holds a node back with `HOLD_VARIABLE`, which lowers what the
+node announces.
 
 A rise changes no seat and no lease, so it cannot create two owners. A member may lack the new level, if it was absent
 or has just been rolled back. Its peers then refuse it, and its lease expires like that of any partitioned node. If
@@ -14,17 +19,21 @@ such a member is elected while only the former leader has the rise in its log, t
 rejoins once the member is upgraded, or another node leads.
 """
 
+import logging
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from raftstore.errors import ConfigError
 from raftstore.members import HOLD_VARIABLE, LEVEL_SERVED, ClusterMap, why_not_level
+from raftstore.system.wording import listed
+from raftstore.version import OLDEST_SUPPORTED
 
 if TYPE_CHECKING:
     from raftstore.core.core import Core
 
+log = logging.getLogger("raftstore.node")
+
 ASKED_BY = "the upgrade"  # for the audit trail
-ASK_AGAIN_NS = 250_000_000  # how often a follower asks its leader for `LEVEL_SERVED`
 
 
 def read_hold(variables: Mapping[str, str]) -> int | None:
@@ -49,26 +58,40 @@ class LevelRise:
 
     def __init__(self, core: Core) -> None:
         self._core = core
-        self._ask_again_ns = 0
-        self._refusal: str | None = None  # the leader's answer to the last request
+        self._named: list[str] = []  # the held members that the log has named
+
+    def held_members(self) -> list[str]:
+        """Return the connected members that keep the cluster below `LEVEL_SERVED`."""
+        core = self._core
+        now = core.journal.map
+        if now is None or now.level >= LEVEL_SERVED:
+            return []
+        return [
+            node_id for node_id in now.node_ids if node_id in core.levels and core.levels[node_id][1] < LEVEL_SERVED
+        ]
 
     def tick(self) -> None:
-        """Propose the next level if this node leads, or ask for `LEVEL_SERVED` if it follows."""
+        """Stand back for held members, or propose the next level if this node leads."""
         core = self._core
-        if core.raft.leader_id == core.node_id:
+        held = self.held_members()
+        core.raft.stands_back = bool(held)
+        if held and held != self._named:
+            log.warning("%s", self.why_not_served())
+        self._named = held
+        if not held and core.raft.leader_id == core.node_id:
             self._propose_if_due()
-        elif core.journal.level < LEVEL_SERVED:
-            self._ask_leader()
 
     def why_not_served(self) -> str | None:
         """Return why this node takes no lease at its cluster's level, or None if the level is high enough."""
         core = self._core
-        if core.journal.level >= LEVEL_SERVED:
+        level = core.journal.level
+        if level >= LEVEL_SERVED:
             return None
-        waiting = f"{core.node_id} is waiting for protocol level {LEVEL_SERVED}"
-        if self._refusal is None or core.raft.leader_id == core.node_id:
-            return waiting
-        return f"{waiting}, which a leader of this release sets at once; the current leader refuses: {self._refusal}"
+        waiting = f"{core.node_id} serves only from protocol level {LEVEL_SERVED} on"
+        if held := listed(self.held_members()):
+            remedy = f"restart {held} with release {OLDEST_SUPPORTED} or later, and without {HOLD_VARIABLE}"
+            return f"{waiting}, but the cluster is held at level {level} by {held}; {remedy}"
+        return f"{waiting}, and is waiting for the leader to raise level {level}; `raftstore status` says what it needs"
 
     def _propose_if_due(self) -> None:
         membership = self._core.membership
@@ -86,15 +109,3 @@ class LevelRise:
         # A connection outlives a machine that has lost power, and such a member may come back with an older release.
         answering = {node_id for node_id, _ in core.raft.caught_up()}
         return now.level + 1 if answering.issuperset(now.node_ids) else None
-
-    def _ask_leader(self) -> None:
-        core = self._core
-        now_ns = core.clock.now_ns()
-        # The newest map in the log may never be committed, and its changes must not come back with the request.
-        applied = core.replica.machine.cluster_map
-        if applied is not None and core.raft.leader_id is not None and now_ns >= self._ask_again_ns:
-            self._ask_again_ns = now_ns + ASK_AGAIN_NS
-            core.membership.request(applied.with_level(LEVEL_SERVED), ASKED_BY, self._answered)
-
-    def _answered(self, refusal: str | None) -> None:
-        self._refusal = refusal

@@ -22,6 +22,8 @@ Three more rules keep a healthy leader in place (dissertation, sections 4.2.3 an
 themselves. That costs a second election timeout, which a short lease does not outlast. The node with the smaller id
 therefore abandons its round when it grants a pre-vote. Not campaigning is always safe.
 
+**Standing back.** A node that would rather not lead lets its first timeouts pass, so that the others win if they can.
+
 **Backoff.** If the timeouts are too short for the network, no leader lasts, and only a leader can change them. A node
 whose elections keep failing therefore doubles its timeout, up to a limit. Waiting longer is always safe. What a node
 promises its leader is still determined by the cluster map.
@@ -50,6 +52,7 @@ LONG_AGO_NS = -(1 << 62)  # earlier than any clock reading
 ORDINARY_FAILURES = 3  # This many elections may fail by chance. After that, a node backs off.
 DOUBLINGS_MAX = 12  # enough to get from the shortest timeout that a cluster can have to the longest
 CALM_NS = 10_000_000_000  # A follower forgets failed elections if it hears from a leader this long after the last one.
+STAND_BACK_TIMEOUTS = 3  # how many election timeouts in a row a node that stands back leaves to the others
 BOOTSTRAP_INDEX = BOOTSTRAP_TERM = 1  # the log index and term of the first cluster map
 
 
@@ -63,6 +66,8 @@ class Elections(SyncObjAdapter, ABC):
         self._election_deadline_ns = 0  # when this node campaigns, unless it hears from a leader first
         self._refuses_votes_until_ns = LONG_AGO_NS  # until when it has promised its leader to grant no votes
         self.lacks_address = False  # whether this process has never had the address to which it binds
+        self.stands_back = False  # whether it campaigns only if no other node wins
+        self._timeouts = 0  # how many election timeouts have passed since it last heard from a leader
         self._is_campaigning = False  # whether it has requested votes, and has had no leader since
         self._failures = 0  # how many of its recent campaigns and terms as leader have timed out
         self._failed_ns = LONG_AGO_NS  # when the last one did
@@ -97,6 +102,7 @@ class Elections(SyncObjAdapter, ABC):
     def _note_leader(self, now: int) -> None:
         """End the campaign, because this node has heard from a leader. A leader keeps its backoff all term."""
         self._is_campaigning = False
+        self._timeouts = 0
         if now - self._failed_ns > CALM_NS:
             self._failures = 0
 
@@ -114,7 +120,8 @@ class Elections(SyncObjAdapter, ABC):
             self._note_failure(now)
         self._reset_election_deadline(now)
         self._set_role(FOLLOWER, None)  # No word from a leader in time, so this node refuses its callers from now on.
-        if self._may_campaign():
+        self._timeouts += 1
+        if self._may_campaign() and (not self.stands_back or self._timeouts > STAND_BACK_TIMEOUTS):
             self._start_pre_vote(now)
 
     def _may_campaign(self) -> bool:

@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 import msgpack
 
 from raftstore.config import CLUSTER_NAME, NODE_ID
-from raftstore.members import HOLD_VARIABLE, LEVEL_MAX, LEVEL_MIN, LEVEL_SERVED, Hello, KnownMap
+from raftstore.members import HOLD_VARIABLE, LEVEL_HELD_MIN, LEVEL_MAX, LEVEL_MIN, Hello, KnownMap
 from raftstore.members.lineage import is_successor
 from raftstore.members.rivals import Evidence
 from raftstore.protocol.codec import is_u64
@@ -322,11 +322,11 @@ def _other_cluster_id(hello: Hello, local: LocalIdentity, known: KnownMap) -> Re
 def _no_common_level(hello: Hello, local: LocalIdentity, known: KnownMap) -> Refusal | None:
     """Refuse unless both nodes support the level of the newer map, which the other node will have to adopt.
 
-    This node may have missed that the level was raised, and then it can learn of it only over a connection. A level
-    below `LEVEL_SERVED` is about to rise, without regard to any member.
+    This node may have missed that the level was raised, and then it can learn of it only over a connection. A lower
+    level than `LEVEL_HELD_MIN` is about to rise, without regard to any member.
     """
     _, level = max((max(known.version, known.newest), known.level), (hello.map_version, hello.level))
-    level = max(level, LEVEL_SERVED)
+    level = max(level, LEVEL_HELD_MIN)
     for node_id, low, high in ((hello.node_id, hello.level_min, hello.level_max), (local.node_id, *local.levels)):
         if not low <= level <= high:
             speaks = f"level {low}" if low == high else f"levels {low} to {high}"

@@ -113,7 +113,8 @@ class Rig:
         for batch in log:
             trail.append(*batch)
             trail.turn()
-        tidy(trail)
+        if self.files_max:  # Otherwise the files stay uncompressed, so that tests can edit them.
+            tidy(trail)
         trail.close(1.0)
         return trail
 

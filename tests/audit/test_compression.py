@@ -64,12 +64,6 @@ def rig():
     return rig
 
 
-def compressing(rig, **options):
-    trail = rig.trail(**options)
-    trail.may_compress = True
-    return trail
-
-
 def names(rig):
     return rig.disk.listdir(str(rig.directory))
 
@@ -87,7 +81,7 @@ def assert_is_compressed(rig):
 
 def test_all_but_the_two_newest_files_become_gzip_files(rig):
     before = [stored(rig, path) for path in rig.files()]
-    tidy(compressing(rig))
+    tidy(rig.trail())
     assert_is_compressed(rig)
     assert [gzip.decompress(stored(rig, path)) for path in rig.files()[:-2]] == before[:-2]
     assert rig.troubles == []
@@ -101,7 +95,7 @@ def test_nothing_is_compressed_until_the_node_allows_it(rig):
 
 def test_events_are_stored_between_the_steps():
     rig = Rig(file_bytes_max=2_500)
-    trail = compressing(rig)
+    trail = rig.trail()
     for batch in LOG:
         trail.append(*batch)
         trail.turn()
@@ -113,7 +107,7 @@ def test_events_are_stored_between_the_steps():
 
 @pytest.mark.parametrize("keep", [None, 0.0, 0.5], ids=["kill", "power loss", "torn power loss"])
 def test_a_crash_after_any_step_loses_no_event(rig, keep):
-    trail = compressing(rig)
+    trail = rig.trail()
     copies = rig.disk.copies = []
     tidy(trail)
     seen = set()
@@ -127,7 +121,7 @@ def test_a_crash_after_any_step_loses_no_event(rig, keep):
         if len(names(after)) > len(after.files()):
             seen.add("unfinished" if TEMPORARY_NAME in names(after) else "both names")
         after.assert_holds(LOG)
-        tidy(compressing(after))
+        tidy(after.trail())
         assert_is_compressed(after)
         assert after.troubles == []
     assert "both names" in seen and ("unfinished" in seen or keep == 0.0)
@@ -138,7 +132,7 @@ def test_a_disk_that_fills_up_at_any_block_gets_its_space_back(rig):
     for room in count(0, 100):
         full = copy.deepcopy(rig)
         clock = [0.0]
-        trail = compressing(full, monotonic=lambda clock=clock: clock[0])
+        trail = full.trail(monotonic=lambda clock=clock: clock[0])
         full.disk.capacity_bytes = full.disk.used_bytes() + room
         tidy(trail)
         if names(full) != before:
@@ -155,7 +149,7 @@ def test_a_disk_that_fills_up_at_any_block_gets_its_space_back(rig):
 @pytest.mark.parametrize("fault", ["write", "sync", "sync_dir"])
 def test_a_failing_disk_keeps_the_originals(rig, fault):
     before = rig.files()
-    trail = compressing(rig)
+    trail = rig.trail()
     rig.disk.fault = fault
     tidy(trail)
     assert (rig.files(), set(rig.troubles)) == (before, {"AUDIT_NOT_COMPRESSED"})
@@ -164,7 +158,7 @@ def test_a_failing_disk_keeps_the_originals(rig, fault):
 
 def test_a_stop_removes_the_unfinished_file(rig):
     before = names(rig)
-    trail = compressing(rig)
+    trail = rig.trail()
     trail.tidy()
     assert TEMPORARY_NAME in names(rig)
     trail.close(1.0)
@@ -175,27 +169,27 @@ def test_a_stop_removes_the_unfinished_file(rig):
 def test_a_truncated_file_keeps_its_name_until_it_is_repaired(rig, steps):
     first, second, *_ = rig.files()
     content = stored(rig, first)
-    trail = compressing(rig)
+    trail = rig.trail()
     for _ in range(steps):
         trail.tidy()
     rig.put(first, content[:1_000])
     tidy(trail)
     assert names(rig)[:2] == [first.name, compressed(second).name]
     rig.put(first, content)
-    tidy(compressing(rig))
+    tidy(rig.trail())
     assert_is_compressed(rig)
 
 
 def test_a_compressed_file_with_other_content_is_not_overwritten(rig):
     first = rig.files()[0]
     rig.disk.open(str(compressed(first)), create=True).pwrite(other := compress_block(b"another trail\n"), 0)
-    tidy(compressing(rig))
+    tidy(rig.trail())
     assert (rig.files()[0], stored(rig, compressed(first)), rig.troubles) == (first, other, ["AUDIT_NOT_COMPRESSED"])
     rig.assert_holds(LOG)
 
 
 def test_the_trail_continues_after_a_compressed_file_if_the_newer_ones_are_gone(rig):
-    tidy(compressing(rig))
+    tidy(rig.trail())
     for path in rig.files()[-2:]:
         rig.disk.unlink(str(path))
     rig.write(LOG)
@@ -204,7 +198,7 @@ def test_the_trail_continues_after_a_compressed_file_if_the_newer_ones_are_gone(
 
 def test_files_that_are_compressed_after_their_listing_still_verify(rig):
     listed = rig.files()
-    tidy(compressing(rig))
+    tidy(rig.trail())
     assert_is_compressed(rig)
     assert set(listed) - set(rig.files()) == set(listed[:-2]) != set()
     report = verify_files(listed, rig.disk)
@@ -213,7 +207,7 @@ def test_files_that_are_compressed_after_their_listing_still_verify(rig):
 
 def test_a_reader_resumes_after_any_event(rig, monkeypatch):
     monkeypatch.setattr(read, "BISECT_BYTES_MIN", 256)
-    trail = compressing(rig)
+    trail = rig.trail()
     before = list(trail.read(0))
     tidy(trail)
     assert len(before) == LAST
@@ -221,7 +215,7 @@ def test_a_reader_resumes_after_any_event(rig, monkeypatch):
 
 
 def test_a_reader_gets_a_gap_for_a_damaged_file(rig):
-    trail = compressing(rig)
+    trail = rig.trail()
     tidy(trail)
     first, second, *_ = rig.files()
     rig.put(first, stored(rig, first)[:40])
@@ -234,7 +228,7 @@ def test_a_reader_gets_a_gap_for_a_damaged_file(rig):
 def test_a_compressed_file_can_be_read_at_any_offset(rig, by_hand):
     first = rig.files()[0]
     content = stored(rig, first)
-    tidy(compressing(rig))
+    tidy(rig.trail())
     if by_hand:
         rig.put(compressed(first), gzip.compress(content))
     with open_lines(first, rig.disk) as file:

@@ -24,9 +24,8 @@ def leave_free(rig, free_bytes):
     rig.disk.capacity_bytes = rig.disk.used_bytes() + free_bytes
 
 
-def tidied(rig, *, may_compress=False, **options):
+def tidied(rig, **options):
     trail = rig.trail(free_bytes=WANTED, **options)
-    trail.may_compress = may_compress
     tidy(trail)
     return trail
 
@@ -37,12 +36,11 @@ def test_by_default_all_files_stay(rig):
     rig.assert_holds(LOG)
 
 
-@pytest.mark.parametrize("may_compress", [False, True])
 @pytest.mark.parametrize(("files_max", "kept"), [(1, 2), (5, 5)])
-def test_each_file_beyond_the_limit_is_logged_as_deleted(rig, may_compress, files_max, kept):
+def test_each_file_beyond_the_limit_is_logged_as_deleted(rig, files_max, kept):
     before = rig.files()
     rig.files_max = files_max
-    assert tidied(rig, may_compress=may_compress).problem is None
+    assert tidied(rig).problem is None
     assert list(map(first_of, rig.files())) == list(map(first_of, before[-kept:]))
     assert rig.troubles == ["AUDIT_FILE_DELETED"] * (len(before) - kept)
     assert f"events 1 to {first_of(before[1]) - 1} was deleted, because audit.files_max" in rig.details[0]
@@ -57,17 +55,16 @@ def test_a_nearly_full_disk_costs_no_more_files_than_it_needs(rig):
 
 def test_compression_comes_before_deletion(rig):
     leave_free(rig, WANTED - 1_000)
-    assert (tidied(rig, may_compress=True).problem, rig.troubles) == (None, [])
+    assert (tidied(rig).problem, rig.troubles) == (None, [])
     rig.assert_holds(LOG)
 
 
-@pytest.mark.parametrize("may_compress", [False, True])
 @pytest.mark.parametrize("files_max", [0, FILES_KEPT + 5])
-def test_a_full_disk_costs_no_file_that_the_last_release_kept(rig, may_compress, files_max):
+def test_a_full_disk_costs_no_file_that_the_last_release_kept(rig, files_max):
     before = rig.files()
     rig.files_max = files_max
     rig.disk.reported_free = 0
-    tidied(rig, may_compress=may_compress)
+    tidied(rig)
     assert list(map(first_of, rig.files())) == list(map(first_of, before[-(files_max or 16) :]))
     assert rig.verify().problems == []
 

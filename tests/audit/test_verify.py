@@ -23,7 +23,7 @@ def write_trail(
     changed_at: int = 0,
     skipped: range = range(0),
     file_bytes_max: int = 2000,
-    files_max: int = 100,
+    files_max: int = 0,
 ) -> list[Path]:
     """Write the trail of a node. Batch `changed_at` has other content, and the batches in `skipped` become a gap."""
     trail = AuditTrail(
@@ -68,7 +68,8 @@ def write_trail(
             trail.skip_to(2 * k, k, head)
     while trail.turn() is not None:
         pass
-    tidy(trail)
+    if files_max:  # Otherwise the files stay uncompressed, so that tests can edit them.
+        tidy(trail)
     trail.close(1.0)
     return list_files(directory)
 

@@ -5,6 +5,7 @@ import json
 import pytest
 
 from raftstore.node.http.server import AdminServer
+from tests.support.statuses import peer_status
 
 
 @pytest.fixture
@@ -23,7 +24,7 @@ def test_the_node_is_cut_off_from_all_its_peers(cluster, node):
 
 
 def test_a_peer_that_the_local_file_lacks_is_included(cluster, node):
-    node.extra_status = {"peers": [{"node": name, "connected": True} for name in ("vpn-2", "vpn-3", "vpn-4")]}
+    node.extra_status = {"peers": [peer_status(name) for name in ("vpn-2", "vpn-3", "vpn-4")]}
     assert cluster.json("partition", "--node", "vpn-1") == {"outcome": "isolated", "peers": ["vpn-2", "vpn-3", "vpn-4"]}
 
 

@@ -7,6 +7,7 @@ from raftstore.manage.status.verdict import verdict
 from raftstore.manage.views import Unanswered
 from tests.support.fake_cluster import CONFIG, cli
 from tests.support.fake_node import FakeNode
+from tests.support.statuses import peer_status
 
 VPN = '[wireguard]\naddress = "198.51.100.10"\nclients = ["10.8.0.0/16"]\nnetworks = ["10.0.0.0/24"]\n'
 # Each node has its own machine. Commands use only the Unix sockets, so nothing is sent to these addresses.
@@ -29,7 +30,7 @@ def test_nodes_with_their_own_machines_are_started_as_services(path):
     ("more", "command"),
     [
         ({"strategy": "sticky"}, "systemctl start raftstore@vpn-3"),
-        ({"peers": [{"node": "vpn-3", "connected": False, "voter": False}]}, "sudo raftstore install vpn-3.bundle"),
+        ({"peers": [peer_status("vpn-3", connected=False, voter=False)]}, "sudo raftstore install vpn-3.bundle"),
     ],
 )
 def test_the_verdict_does_not_start_an_installed_node_by_hand(path, more, command):

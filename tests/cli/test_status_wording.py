@@ -131,14 +131,14 @@ def test_only_a_terminal_is_told_what_the_sessions_of_gateways_are(cluster, caps
     assert f"SESSIONS counts each enabled client, connected or not{ending}" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize(("release", "lacking"), [("0.9.0", ["audit_problem"]), ("0.2.0", ["release", "voters"])])
+@pytest.mark.parametrize(("release", "lacking"), [("0.10.0", ["level_hold"]), ("0.2.0", ["release", "voters"])])
 def test_a_node_of_an_unsupported_release_is_named(cluster, monkeypatch, release, lacking):
     cluster.maps.append(first_map())
     node = cluster.nodes["vpn-1"]
     status = {key: value for key, value in (node.status() | {"release": release}).items() if key not in lacking}
     monkeypatch.setattr(node, "status", lambda: status)
     shown = " ".join(cluster.run("status").stdout.split())
-    assert "vpn-1 cannot be asked: it runs a release before 0.10.0" in shown and "vpn-2 follower serves" in shown
+    assert "vpn-1 cannot be asked: it runs a release before 0.11.0" in shown and "vpn-2 follower serves" in shown
     assert cluster.run("session", "list").exit_code == 0  # Another node answers.
 
     cluster.stop("vpn-2")

@@ -6,6 +6,7 @@ import pytest
 
 from raftstore.version import __version__
 from tests.support.fake_node import first_map
+from tests.support.statuses import address_status
 
 PASSING = {"handshake": "passes", "tunnel": "passes", "forwarding": "passes"}
 UNPROBED = {"clients": {}, "fitness": "healthy", "trouble": None}
@@ -80,8 +81,8 @@ def test_nodes_without_gateways_have_no_such_column(cluster):
 
 
 def test_different_releases_are_shown_without_an_alarm(cluster):
-    lines, report = status_with(cluster, {"release": "0.10.0"}, {"release": "0.10.1"})
-    assert [line.split()[-1] for line in lines[:4]] == ["RELEASE", "0.10.0", "0.10.1", __version__]
+    lines, report = status_with(cluster, {"release": "0.11.0"}, {"release": "0.11.1"})
+    assert [line.split()[-1] for line in lines[:4]] == ["RELEASE", "0.11.0", "0.11.1", __version__]
     assert report["causes"] == []
 
 
@@ -125,7 +126,7 @@ def test_a_gateway_of_unknown_state_may_be_serving(cluster):
 
 
 def test_the_vpn_may_be_down_if_the_virtual_ip_cannot_be_announced(cluster):
-    address = {"state": "failed", "epoch": 3, "announced_at": None, "problem": "the cloud refuses"}
+    address = address_status("failed", epoch=3, problem="the cloud refuses")
     lines, report = status_with(cluster, FIT, FIT | {"address": address})
     assert lines[-1] == "The VPN may be down. vpn-2 holds the virtual IP, and cannot announce it: the cloud refuses."
     assert report["causes"] == ["virtual_ip_unannounced"]

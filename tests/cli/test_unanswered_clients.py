@@ -5,7 +5,7 @@ import json
 import pytest
 
 from tests.support.fake_node import first_map
-from tests.support.statuses import lease_status, peer_status
+from tests.support.statuses import address_status, lease_status, peer_status
 
 PASSING = {"handshake": "passes", "tunnel": "passes", "forwarding": "passes"}
 UNMEASURED = {"clients": {}, "fitness": "healthy", "trouble": None, "probed": PASSING}
@@ -24,7 +24,7 @@ def gateway(unanswered=0, *, silent=0, is_answering=False, **probed):
 
 
 def holding(**more):
-    return {"address": {"state": "announced", "epoch": 3, "announced_at": 1, "problem": None, **more}}
+    return {"address": address_status(epoch=3) | more}
 
 
 def arrange(cluster, first, second, *, sessions=(2, 2), second_is_live=True):

@@ -29,6 +29,7 @@ from raftstore.wireguard.clients.keys import PresharedKeySeal, check_key, new_ke
 from raftstore.wireguard.kernel import state as kernel
 from tests.cli.wireguard_rig import OTHER_KEY, SERVER, SERVER_KEY, edit_table, entries, without_retired
 from tests.support.fake_cluster import cli
+from tests.support.statuses import address_status
 
 if TYPE_CHECKING:
     from tests.support.fake_cluster import FakeCluster
@@ -579,8 +580,8 @@ def move_address(gateways, monkeypatch, reports):
     return gateways.run("wireguard", "move", "--address", "--to", "vpn-2")
 
 
-FAILED = {"state": "failed", "epoch": 2, "announced_at": None, "problem": "the cloud says no"}
-ANNOUNCED = {"state": "announced", "epoch": 2, "announced_at": 1, "problem": None}
+FAILED = address_status("failed", epoch=2, problem="the cloud says no")
+ANNOUNCED = address_status(epoch=2)
 
 
 def test_the_address_has_moved_when_it_is_announced_under_its_new_epoch(gateways, monkeypatch):

@@ -7,6 +7,7 @@ import pytest
 
 from raftstore.members.lineage import successor_id
 from tests.support.fake_node import first_map
+from tests.support.statuses import address_status
 
 OLD = "0123456789abcdef" * 2
 NEW = successor_id(OLD, "a" * 32)
@@ -37,7 +38,7 @@ def leave_alone(cluster, **status):
 
 
 def holding(epoch):
-    return {"address": {"state": "announced", "epoch": epoch, "announced_at": 1, "problem": None}}
+    return {"address": address_status(epoch=epoch)}
 
 
 def answer_in_turn(node, *extras):

@@ -7,8 +7,8 @@ from raftstore.manage.views import Unanswered
 from tests.support.statuses import node_status, peer_status
 
 IDS = ["vpn-1", "vpn-2", "vpn-3"]
-NEXT = {"level": 4, "level_max": 5}
-CANNOT_RISE = "The protocol level cannot rise from 4 to 5: "
+NEXT = {"level": 5, "level_max": 6}
+CANNOT_RISE = "The protocol level cannot rise from 5 to 6: "
 
 
 def remarks(third, as_peer, others=NEXT):
@@ -23,18 +23,18 @@ def remarks(third, as_peer, others=NEXT):
     ("third", "as_peer", "reason"),
     [
         (
-            {"level": 4, "level_max": 4, "release": "0.10.0"},
+            {"level": 5, "level_max": 5, "release": "0.11.0"},
             {},
-            "runs 0.10.0, which supports only level 4 (upgrade it)",
+            "runs 0.11.0, which supports only level 5 (upgrade it)",
         ),
         (
-            {"level": 4, "level_max": 4, "level_hold": 4},
+            {"level": 5, "level_max": 5, "level_hold": 5},
             {},
-            "is held at level 4 (restart it without RAFTSTORE_LEVEL_MAX)",
+            "is held at level 5 (restart it without RAFTSTORE_LEVEL_MAX)",
         ),
         (None, {"connected": False}, "is not connected (start it, or remove it)"),
         (NEXT, {"connected": False}, "is not connected (start it, or remove it)"),
-        (None, {"level_max": 4}, "announces only level 4 (upgrade it, and start it without RAFTSTORE_LEVEL_MAX)"),
+        (None, {"level_max": 5}, "announces only level 5 (upgrade it, and start it without RAFTSTORE_LEVEL_MAX)"),
     ],
     ids=["old", "held", "dead", "partitioned", "without-api"],
 )
@@ -42,9 +42,9 @@ def test_the_member_is_named_with_its_reason(third, as_peer, reason):
     assert remarks(third, as_peer) == [f"{CANNOT_RISE}vpn-3 {reason}."]
 
 
-@pytest.mark.parametrize("third", [None, {"level": 4, "level_max": 4}], ids=["dead", "running"])
+@pytest.mark.parametrize("third", [None, {"level": 5, "level_max": 5}], ids=["dead", "running"])
 def test_nothing_is_said_while_no_member_supports_a_higher_level(third):
-    assert remarks(third, {"connected": third is not None}, others={"level": 4, "level_max": 4}) == []
+    assert remarks(third, {"connected": third is not None}, others={"level": 5, "level_max": 5}) == []
 
 
 def test_a_member_that_lags_is_named():
@@ -52,8 +52,8 @@ def test_a_member_that_lags_is_named():
 
 
 def test_each_sticky_node_has_its_own_level():
-    levels = [{"level": 4, "level_max": 4, "level_hold": 4}, {"level": 5, "level_max": 5}, {"level": 4, "level_max": 4}]
+    levels = [{"level": 5, "level_max": 5, "level_hold": 5}, {"level": 6, "level_max": 6}, {"level": 5, "level_max": 5}]
     views = {name: node_status(name, strategy="sticky", **keys) for name, keys in zip(IDS, levels, strict=True)}
     assert list(about_levels(views)) == [
-        f"{CANNOT_RISE}vpn-1 is held at level 4 (restart it without RAFTSTORE_LEVEL_MAX)."
+        f"{CANNOT_RISE}vpn-1 is held at level 5 (restart it without RAFTSTORE_LEVEL_MAX)."
     ]

@@ -4,11 +4,11 @@ import pytest
 
 from raftstore.manage.status.takeover import takeovers
 from raftstore.manage.views import Unanswered
-from tests.support.statuses import lease_status, node_status, peer_status
+from tests.support.statuses import address_status, lease_status, node_status, peer_status
 
 NODES = ("holder", "standby", "witness")
 GATEWAY = {"clients": {}, "fitness": "healthy", "mode": "floating"}
-ADDRESS = {"state": "announced", "epoch": 1, "announced_at": 1, "problem": None}
+ADDRESS = address_status()
 LEASES = [lease_status("holder", sessions=3), lease_status("standby")]
 
 

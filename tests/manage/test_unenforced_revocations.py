@@ -46,14 +46,11 @@ def config(tmp_path):
     )
 
 
-@pytest.mark.parametrize("is_older_release", [False, True])
 @pytest.mark.parametrize("count", [1, 2 * REVOKED_NAMES_MAX])
-def test_a_copied_file_counts_as_enforced_whatever_its_length(config, count, is_older_release):
+def test_a_copied_file_counts_as_enforced_whatever_its_length(config, count):
     config.ca_path.with_name("revoked").write_text("".join(f"user-{n} {2000 - n % 20}-01-01\n" for n in range(count)))
     listed = read_revocations(config.ca_path)
     having = node_status(authority="ca", revoked=shown_names(listed.before), revoked_before=listed.shown_times({}))
     lacking = node_status(authority="ca", revoked=[], revoked_before={})
-    if is_older_release:
-        del having["revoked_before"], lacking["revoked_before"]
     assert about_unenforced({"vpn-1": having}, config) is None
     assert "user-0" in about_unenforced({"vpn-1": lacking}, config).sentence

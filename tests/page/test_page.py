@@ -196,13 +196,13 @@ def test_gateways_say_whether_they_could_take_over(cluster: FakeCluster, address
     fit = {"clients": {}, "fitness": "healthy", "probed": {"handshake": "passes", "forwarding": "passes"}}
     cluster.nodes["vpn-1"].extra_status = fit
     cluster.nodes["vpn-2"].extra_status = fit | {"probed": {"handshake": "passes", "forwarding": "fails"}}
-    cluster.nodes["vpn-3"].extra_status = {"is_witness": True, "release": "0.10.0"}
+    cluster.nodes["vpn-3"].extra_status = {"is_witness": True, "release": "0.11.0"}
     page.size(360, 740)
     page.open(address)
     page.until("document.querySelector('#nodes tr')")
     cells = page.ask("[...document.querySelectorAll('#nodes .takeover')].map((cell) => cell.innerText.trim())")
     assert cells == ["yes", "no\nthe probe fails at forwarding"]
-    assert page.ask("document.getElementById('witnesses').textContent") == "Witness vpn-3 (0.10.0): votes"
+    assert page.ask("document.getElementById('witnesses').textContent") == "Witness vpn-3 (0.11.0): votes"
     assert page.ask("document.querySelector('#nodes small').textContent") == f"leader, {__version__}"
     assert page.ask("document.documentElement.scrollWidth") <= 360
     page.size(1400, 900)

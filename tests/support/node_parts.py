@@ -125,7 +125,7 @@ class ReplicaRig:
 
     def submit(self, request: Request, *, timeout_ms: int = 2_000) -> PendingCall:
         """Submit a caller's operation, as the core does."""
-        if self.replica.machine.level < ops.ADDITIONS_LEVEL:
+        if self.replica.machine.level < ops.ADDITIONS_LEVEL:  # The rig starts without a cluster map, at level 1.
             request.additions = ()
         if request.gives_up and request.session_id is not None:
             self.owned.begin_giving_up(request.session_id)

@@ -22,6 +22,7 @@ def node_status(node: str = "vpn-1", **keys: Any) -> dict[str, Any]:
         "map_version": 0,
         "level": LEVEL_MAX,
         "level_max": LEVEL_MAX,
+        "level_hold": None,
         "release": __version__,
         "node": node,
         "incarnation": "00000000000000a1",
@@ -81,8 +82,15 @@ def node_status(node: str = "vpn-1", **keys: Any) -> dict[str, Any]:
 
 def peer_status(node: str, **keys: Any) -> dict[str, Any]:
     """Return a row of `peers` for a connected member, about whose connection nothing is known."""
-    unknown = dict.fromkeys(("incarnation", "address", "rtt_us", "rtt_min_us", "queued_bytes"))
-    return {"node": node, "connected": True} | unknown | keys
+    unknown = dict.fromkeys(("incarnation", "address", "rtt_us", "rtt_min_us", "queued_bytes", "level_max"))
+    return {"node": node, "connected": True, "keeps_commits": False} | unknown | keys
+
+
+def address_status(state: str = "announced", **keys: Any) -> dict[str, Any]:
+    """Return the `address` of a gateway that has just got the virtual IP."""
+    announced_at = 1 if state == "announced" else None
+    history = {"home": None, "tried": [], "held_ms": 0}
+    return {"state": state, "epoch": 1, "announced_at": announced_at, "problem": None} | history | keys
 
 
 def lease_status(node: str, *, live: bool = True, **keys: Any) -> dict[str, Any]:

@@ -13,11 +13,13 @@ from concurrent.futures import Future as ThreadFuture
 from typing import Any
 
 from jepsen_like.bench.histogram import HdrHistogram
-from jepsen_like.bench.targets.internals import Environment, SnapshotInfo, StorageWorker
 from jepsen_like.bench.targets.raftstore_embedded import Embedded
 from raftstore.config import ClusterConfig
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
 from raftstore.local import LocalNode
+from raftstore.node.environment import Environment
+from raftstore.storage.values import SnapshotInfo
+from raftstore.storage.writer import StorageWorker
 from raftstore.system.gc_tuning import calm_collector
 from raftstore.types import Binding
 

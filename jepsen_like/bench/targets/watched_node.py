@@ -7,10 +7,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from jepsen_like.bench.targets.holder import session_id_of
-from jepsen_like.bench.targets.internals import resume_arrivals_with
 from jepsen_like.bench.targets.pauses import PauseWatch
 from raftstore import ClusterConfig, calm_collector
 from raftstore.local import LocalNode
+from raftstore.node.service_api import resume_arrivals_with
 from raftstore.service import configure_logging
 from raftstore.service.collector import collect_garbage
 from raftstore.service.resumer import Resumer

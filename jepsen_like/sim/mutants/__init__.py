@@ -16,8 +16,6 @@ guarantee, whatever happens, so the simulator cannot detect it. These rules have
   gap, that empties the owned set anyway. `struck-off-after-answers` removes both.
 - **A vote is stored without its name, but with its term.** A second candidate almost never asks in that term.
   `vote-not-persisted` stores neither.
-- **An owner responds at its own protocol level, and so not at all during a rise.** The other node reminds it a second
-  later. `tests/jepsen_like/sim/test_rise.py` shows the delay.
 - **`keep` lacks the last value.** The owner then saves it like any other.
   `tests/node/handles/test_open_releases.py` covers it.
 - **A leader notifies others of a commit while it still answers reads from memory.** No simulated time passes before it

@@ -8,7 +8,7 @@ from itertools import chain, repeat
 from typing import NamedTuple
 
 from raftstore.gateway.loops import GUARD_S
-from raftstore.status import AddressState, AddressStatus
+from raftstore.status import AddressState
 from raftstore.system.clock import SystemClock
 
 NEW_ROUND_NS = 60 * 10**9  # how long the last gateway keeps trying before the others are tried again
@@ -98,14 +98,12 @@ class Announcement:
         """Stop announcing, and abort any attempt in progress."""
         self._task.cancel()
 
-    def status(self) -> AddressStatus:
-        """Return the state of the announcement."""
-        problem = self.problem
-        announced_at = self.announced_at
-        if announced_at is not None:
-            return AddressStatus(state="announced", epoch=self.epoch, announced_at=announced_at, problem=problem)
-        state: AddressState = "announcing" if problem is None else "failed"
-        return AddressStatus(state=state, epoch=self.epoch, announced_at=None, problem=problem)
+    @property
+    def state(self) -> AddressState:
+        """How far the announcement has come."""
+        if self.announced_at is not None:
+            return "announced"
+        return "announcing" if self.problem is None else "failed"
 
     async def _run(self) -> None:
         for pause_s in self._schedule.retry_pauses_s():

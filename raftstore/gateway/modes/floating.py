@@ -37,7 +37,7 @@ from raftstore.gateway.sessions import refusers_of
 from raftstore.node.gateway_api import Steering
 from raftstore.protocol.gateway_names import ADDRESS, NOWHERE
 from raftstore.routing import Placement
-from raftstore.status import GatewayStatus
+from raftstore.status import AddressStatus, GatewayStatus
 from raftstore.system.clock import SystemClock
 from raftstore.types import Binding, Session
 
@@ -252,9 +252,14 @@ class Floating(FetchingMode):
         announcement = self._current_announcement()
         if announcement is None:
             return super().status()
-        address = announcement.status()
         memory = self._chooser.memory
-        address["home"] = memory.home or None
-        address["tried"] = list(memory.tried[:-1] if memory.is_trial else memory.tried)
-        address["held_ms"] = (SystemClock.now_ns() - announcement.begun_ns) // 10**6
+        address = AddressStatus(
+            state=announcement.state,
+            epoch=announcement.epoch,
+            announced_at=announcement.announced_at,
+            problem=announcement.problem,
+            home=memory.home or None,
+            tried=list(memory.tried[:-1] if memory.is_trial else memory.tried),
+            held_ms=(SystemClock.now_ns() - announcement.begun_ns) // 10**6,
+        )
         return {**super().status(), "address": address}

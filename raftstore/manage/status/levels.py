@@ -27,7 +27,7 @@ def _about_level(members: list[str], statuses: Mapping[str, Status], best: Statu
     if level == 0:
         return None
     announced = _announced_levels(statuses)
-    is_held = any(status.get("level_hold") for status in statuses.values())
+    is_held = any(status["level_hold"] for status in statuses.values())
     if not is_held and all(announced.get(name, 0) <= level for name in members):
         return None
 
@@ -48,17 +48,14 @@ def _about_level(members: list[str], statuses: Mapping[str, Status], best: Statu
 def _announced_levels(statuses: Mapping[str, Status]) -> dict[str, int]:
     """Return the highest level of each running node. Its peers know that of a node without an API."""
     by_peers = {
-        peer["node"]: level
-        for status in statuses.values()
-        for peer in status["peers"]
-        if (level := peer.get("level_max"))
+        peer["node"]: level for status in statuses.values() for peer in status["peers"] if (level := peer["level_max"])
     }
     return by_peers | {name: status["level_max"] for name, status in statuses.items()}
 
 
 def _why_holding(name: str, status: Status | None, announced: int | None, wanted: int, best: Status) -> str | None:
     """Return why a member keeps the level from rising, or None. `status` is None if it has not answered."""
-    if status is not None and (hold := status.get("level_hold")) and hold < wanted:
+    if status is not None and (hold := status["level_hold"]) and hold < wanted:
         return f"{name} is held at level {hold} (restart it without {HOLD_VARIABLE})"
     if announced is not None and announced < wanted:
         if status is None:

@@ -257,7 +257,7 @@ def _about_holders(statuses: Mapping[str, Status]) -> Iterator[str]:
             yield f"{name} holds the virtual IP."
         elif state == "announcing":
             yield f"{name} is announcing the virtual IP. It will serve clients once that succeeds."
-        home = status["address"].get("home") if "address" in status else None
+        home = status["address"]["home"] if "address" in status else None
         if home not in (None, name):
             yield (
                 f"The virtual IP will move back to {home} once that gateway is healthy, unless {name} answers a "

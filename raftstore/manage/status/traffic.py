@@ -70,7 +70,7 @@ def _about_silence(count: int) -> str:
 def _about_trials(statuses: Mapping[str, Status]) -> str:
     """Report which gateways have held the virtual IP without answering clients, or return an empty string."""
     for status in statuses.values():
-        if "address" in status and (tried := status["address"].get("tried")):
+        if "address" in status and (tried := status["address"]["tried"]):
             return f"The virtual IP was tried at {', '.join(tried)} without success"
     return ""
 
@@ -107,7 +107,7 @@ def _about_move(statuses: Mapping[str, Status]) -> str:
     others = [
         name for name, status in statuses.items() if "address" not in status and status.get("fitness") == "healthy"
     ]
-    if not addresses or not others or any(address.get("tried") for address in addresses):
+    if not addresses or not others or any(address["tried"] for address in addresses):
         return ""
     return f"To try another gateway, run `raftstore wireguard move --to {others[0]}`"
 

@@ -206,7 +206,7 @@ def _certificate_has_expired(view: View) -> bool:
 def _forgotten_commits(views: Views) -> Iterator[Problem]:
     """Yield a problem if nodes have stopped, because they have committed entries that their cluster lacks."""
     peers = [peer for status in answers(views).values() for peer in status["peers"]]
-    if keepers := listed(sorted({peer["node"] for peer in peers if peer.get("keeps_commits")})):
+    if keepers := listed(sorted({peer["node"] for peer in peers if peer["keeps_commits"]})):
         sentence = (
             f"The cluster has FORGOTTEN committed changes, and {keepers} stopped to keep them. `raftstore recover` "
             'brings them back. See "Machines were restored from images" in the manual'
@@ -476,7 +476,7 @@ def _about_old_release(name: str, views: Views) -> str:
     level = best["level"]
     if not 0 < supported < level:
         return ""
-    if view.get("level_hold"):
+    if view["level_hold"]:
         return (
             f"{name} is held at protocol level {supported}, but the cluster uses level {level}. "
             f"Restart {name} without {HOLD_VARIABLE}"

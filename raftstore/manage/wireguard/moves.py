@@ -111,7 +111,7 @@ async def _make_home(cluster: Cluster, address: Session) -> None:
     holder = cluster.config.node(address.owner)
     status = await cluster.status_of(holder)
     held = None if isinstance(status, Unanswered) else status.get("address")
-    if held is not None and held.get("home") not in (None, address.owner):
+    if held is not None and held["home"] not in (None, address.owner):
         async with cluster.client(holder) as owner:
             await _order(owner, address, partial(owner.set_value, value=None, timeout_ms=cluster.timeout_ms))
 

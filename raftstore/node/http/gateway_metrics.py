@@ -75,12 +75,10 @@ def _traffic(traffic: TrafficStatus) -> Iterator[Metric]:
 
 
 def _trials(holder: str, address: AddressStatus) -> Iterator[Metric]:
-    if "home" in address:
-        text = "1 if the clients were last served by a gateway other than this virtual IP holder, otherwise 0"
-        yield GaugeMetricFamily("raftstore_virtual_ip_away", text, value=address["home"] not in (None, holder))
-    if "tried" in address:
-        text = "Gateways on which the virtual IP was tried since a client last got a reply (holder only)"
-        yield GaugeMetricFamily("raftstore_virtual_ip_tried_gateways", text, value=len(address["tried"]))
+    text = "1 if the clients were last served by a gateway other than this virtual IP holder, otherwise 0"
+    yield GaugeMetricFamily("raftstore_virtual_ip_away", text, value=address["home"] not in (None, holder))
+    text = "Gateways on which the virtual IP was tried since a client last got a reply (holder only)"
+    yield GaugeMetricFamily("raftstore_virtual_ip_tried_gateways", text, value=len(address["tried"]))
 
 
 def _clients(counts: Mapping[str, int]) -> Iterator[Metric]:

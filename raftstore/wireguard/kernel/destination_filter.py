@@ -94,14 +94,6 @@ class DestinationFilter:
         self._filtered = number
         return ["the filters that limit what clients reach"]
 
-    def remove(self) -> None:
-        """Remove the filters, beginning with the one that marks a complete set."""
-        self._filtered = None
-        current = self._current()
-        marker = _metadata_filter()
-        handles = sorted(current, key=lambda handle: current[handle] != marker)
-        run("tc", "-batch", "-", text="\n".join(f"filter del {self._selector(handle)}" for handle in handles))
-
     def _selector(self, handle: int) -> str:
         return f"dev {self._tunnel} ingress prio {_PRIORITY} protocol all handle {handle:#x} bpf"
 

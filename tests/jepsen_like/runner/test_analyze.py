@@ -1,7 +1,5 @@
 """`analyze` gives a verdict only on a whole run."""
 
-import json
-
 import pytest
 from click.testing import CliRunner
 
@@ -63,15 +61,6 @@ def test_damage_is_refused_in_one_line_that_names_the_file(run, name, damage):
     else:
         path.write_text(damage(path.read_text()))
     assert path.name in refusal_of(run)
-
-
-def test_a_run_without_digests_is_compared_by_its_count(run):
-    results = json.loads((run / "results.json").read_text())
-    del results["digests"]
-    store.write_json(run / "results.json", results | {"events": results["events"] + 1})
-    assert f"but the run had {results['events'] + 1}" in refusal_of(run)
-    store.write_json(run / "results.json", results)
-    assert analyze(run).exit_code == 0
 
 
 def test_a_run_that_would_not_fit_into_memory_is_not_read(run):
