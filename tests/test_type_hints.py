@@ -18,9 +18,6 @@ pytestmark = pytest.mark.slow  # It imports nearly everything.
 ROOT = Path(__file__).parents[1]
 REFERENCE = "".join(page.read_text() for page in ROOT.glob("docs/reference/*.md"))
 
-# The manual shows neither. They import `Client` late, because loading aiohttp would slow down `raftstore --help`.
-UNRESOLVED = {"raftstore.manage.Cluster.client", "raftstore.manage.Cluster.connect"}
-
 
 def public_names():
     """The names that the API reference prints, and those that a public module exports."""
@@ -54,4 +51,4 @@ def resolves(part):
 def test_the_type_hints_of_public_names_resolve():
     parts = {dotted: part for name in public_names() for dotted, part in annotated_parts(name)}
     assert {"raftstore.Session", "raftstore.Node.__init__", "raftstore.SessionHandle.is_live"} < parts.keys()
-    assert {dotted for dotted, part in parts.items() if not resolves(part)} == UNRESOLVED
+    assert [dotted for dotted, part in parts.items() if not resolves(part)] == []

@@ -18,6 +18,7 @@ from dataclasses import KW_ONLY, dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, Self
 
+import raftstore.client  # It loads `Client` on first use. That dominates a command's run time, and --help needs none.
 from raftstore.client import CertificateEnded, Forbidden, Unreachable
 from raftstore.client.reading import NameUnresolved
 from raftstore.config import ClusterConfig, NodeConfig
@@ -45,7 +46,6 @@ from raftstore.system.text_files import expanded
 from raftstore.version import OLDEST_SUPPORTED
 
 if TYPE_CHECKING:
-    from raftstore.client import Client
     from raftstore.manage.credentials import Credentials
 
 TIMEOUT_DEFAULT_S = 5.0
@@ -181,20 +181,20 @@ class Cluster:
         """The same cluster, reached through this node. With None, any ready node is asked."""
         return replace(self, node_id=node_id)
 
-    def client(self, node: NodeConfig, timeout_s: float | None = None) -> Client:
+    def client(self, node: NodeConfig, timeout_s: float | None = None) -> raftstore.client.Client:
         """A client for that node. Raises TransportError if its API needs certificates that are missing or invalid."""
-        from raftstore.client import Client  # This import dominates a command's run time, and --help does not need it.
-
         timeout_s = self.timeout_s if timeout_s is None else timeout_s
         api = node.api
         if api.path is not None:
-            return Client(f"unix:{api.path}", timeout_s=timeout_s, node_id=node.id)
+            return raftstore.client.Client(f"unix:{api.path}", timeout_s=timeout_s, node_id=node.id)
         from raftstore.transport.certs import read_revoked  # a Unix socket does not need this import
 
         revoked = read_revoked(self.config.ca_path)
         local = self._local_endpoint(node)
         tls = self._credentials.context()
-        return Client(f"https://{api.address}", tls, timeout_s, node_id=node.id, revoked=revoked, local_endpoint=local)
+        return raftstore.client.Client(
+            f"https://{api.address}", tls, timeout_s, node_id=node.id, revoked=revoked, local_endpoint=local
+        )
 
     def _local_endpoint(self, node: NodeConfig) -> str | None:
         """Return where the node's API listens if the node may run on this machine, or None.
@@ -265,7 +265,7 @@ class Cluster:
         return None
 
     @asynccontextmanager
-    async def connect(self, avoid: str | None = None) -> AsyncIterator[Client]:
+    async def connect(self, avoid: str | None = None) -> AsyncIterator[raftstore.client.Client]:
         """Use this with `async with` to get a client for the node `node_id`, or for the first ready node.
 
         If none is ready, the most capable node is used, and without a majority the one with the newest log. The node
