@@ -74,7 +74,7 @@ def test_an_initiation_sent_while_the_rule_was_missing_is_repeated(lone, monkeyp
     gateway.take(user, gateway.give_up(user))
     calls = []
     call = gateway.path._initiate_handshakes
-    monkeypatch.setattr(gateway.path, "_initiate_handshakes", lambda keys: calls.append(keys) or call(keys))
+    monkeypatch.setattr(gateway.path, "_initiate_handshakes", lambda keys: calls.append(list(keys)) or call(keys))
     gateway.restore()
     assert calls == [[user.key]]
     user.talk()
