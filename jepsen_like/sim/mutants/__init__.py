@@ -18,6 +18,8 @@ guarantee, whatever happens, so the simulator cannot detect it. These rules have
   `vote-not-persisted` stores neither.
 - **`keep` lacks the last value.** The owner then saves it like any other.
   `tests/node/handles/test_open_releases.py` covers it.
+- **An arrival does not wait for its predecessor's save, or forgets that the binding was closed.** The commit of its new
+  epoch nearly always settles both first. `tests/node/handles/test_predecessors.py` and `test_reconciler.py` cover them.
 - **A leader notifies others of a commit while it still answers reads from memory.** No simulated time passes before it
   has applied the entry itself. `tests/core/test_core.py` covers it.
 """

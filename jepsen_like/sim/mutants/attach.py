@@ -3,7 +3,7 @@
 from typing import Any
 
 from jepsen_like.sim.patching import Defect, Mutant, attribute, several
-from raftstore.errors import OutcomeUnknown
+from raftstore.errors import OutcomeUnknown, Unavailable
 from raftstore.node import node
 from raftstore.node.moves import attach
 from raftstore.node.moves.attach import Attachment
@@ -54,13 +54,13 @@ def _loser_in_doubt(original: Any) -> Any:
 
 
 def _always_the_deadline(original: Any) -> Any:
-    """Every unknown outcome is blamed on the deadline."""
+    """Every failure without the cluster's decision is blamed on the deadline."""
 
     async def run(self: Any, timeout_ms: int) -> Any:
         try:
             return await original(self, timeout_ms)
-        except OutcomeUnknown as unknown:
-            raise OutcomeUnknown(unknown.op_id, Reason.DEADLINE_PASSED, unknown.session_id) from None
+        except OutcomeUnknown, Unavailable:
+            raise OutcomeUnknown(self._runtime.op_id(0), Reason.DEADLINE_PASSED, self._session_id) from None
 
     return run
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from jepsen_like.sim.patching import Defect, attribute, edit, patched, several
 from raftstore.core import membership
-from raftstore.core.peer_exchange import PeerExchange
+from raftstore.errors import OutcomeUnknown, Unavailable
 from raftstore.gateway.deadline import GateDeadline
 from raftstore.hook.clients import VpnClients
 from raftstore.hook.gateway import Hook
@@ -37,18 +37,14 @@ def _forgets_ended(original: Any) -> Any:
     return lambda machine, record: record.state != TERMINATED and original(machine, record)
 
 
-def _silence_is_a_refusal(self: Any, refusal: Any) -> bool:
-    """`attach` refuses its caller although the owner may still hand the session over."""
-    return not self._has_begun
+def _doubt_is_a_refusal(original: Any) -> Any:
+    async def run(self: Any, timeout_ms: int) -> Any:
+        try:
+            return await original(self, timeout_ms)
+        except OutcomeUnknown as unknown:
+            raise Unavailable(unknown.reason, "the call has timed out") from None
 
-
-def _never_expires(original: Any) -> Any:
-    """A request for a hand-over stays valid long after its caller has left."""
-
-    def ask_hand_over(self: Any, owner: str, request: Any, deliver: Any) -> None:
-        original(self, owner, request._replace(deadline_ms=request.deadline_ms + 3_600_000), deliver)
-
-    return ask_hand_over
+    return run
 
 
 def _skips_frozen(original: Any) -> Any:
@@ -113,13 +109,10 @@ SERVICE_MUTANTS: dict[str, Defect] = {
         "without_order",
         attribute(ungated, "is_held", _forgets_ended),
     ),
-    "silence-is-a-refusal": Defect(
-        "`attach` refuses its caller while the owner may still hand the session over.",
+    "doubt-is-a-refusal": Defect(
+        "`attach` refuses its caller although one of its operations may still commit.",
         "refused_attach",
-        several(
-            attribute(Attachment, "_may_refuse", lambda _: _silence_is_a_refusal),
-            attribute(PeerExchange, "ask_hand_over", _never_expires),
-        ),
+        attribute(Attachment, "run", _doubt_is_a_refusal),
     ),
     "outage-releases-all": Defect(
         "A hook disconnects all its clients when its lease expires, although no other node has taken them.",

@@ -79,7 +79,9 @@ STOP_MUTANTS: dict[str, Defect] = {
     "outdated-kept-value-is-saved": Defect(
         "A node saves a last value from its disk, although the session has had another handle since.",
         "stops",
-        attribute(KeptValues, "_is_unchanged", lambda _: lambda self, record, kept: record.epoch == kept.epoch),
+        attribute(
+            KeptValues, "_is_unchanged", lambda _: lambda self, record, kept: record.owner == self._runtime.node_id
+        ),
     ),
     "drain-ends-all-handles": Defect(
         "A drain ends each handle without waiting until its callback can start soon.",

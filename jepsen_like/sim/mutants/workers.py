@@ -14,7 +14,6 @@ from raftstore.host.handle import WORKER_LOST
 from raftstore.host.worker.connection import Connection
 from raftstore.host.worker.link import NodeLink
 from raftstore.node.handles import reconciler
-from raftstore.node.handles.pending_writes import PendingWrites
 from raftstore.node.handles.reconciler import Reconciler
 from raftstore.node.handles.registry import HandleRegistry
 from raftstore.node.handles.release import HandleReleases
@@ -158,11 +157,6 @@ WORKER_MUTANTS: dict[str, Defect] = {
         "handle_values",
         attribute(WriteQueue, "save", lambda _: lambda self, save, write: write(save)),
     ),
-    "arrival-misses-a-save": Defect(
-        "`on_arrival` gets a handle while a save of the previous one can still commit.",
-        "handle_values",
-        attribute(PendingWrites, "track", lambda _: lambda self, ticket, proposal: proposal),
-    ),
     "saves-starve-their-handle": Defect(
         "Waiting saves are not merged, so a renewal or a logout waits for a commit of each.",
         "handle_writes",
@@ -172,11 +166,6 @@ WORKER_MUTANTS: dict[str, Defect] = {
         "Sessions that came back with the lease while no worker was there are never offered to `on_arrival`.",
         "arrivals",
         attribute(reconciler, "_CLIENT_MAY_STAY", lambda reasons: reasons - {LEASE_LAPSED}),
-    ),
-    "arrival-waits-for-a-quorum": Defect(
-        "A node that has its lease but no quorum does not hand a stopped worker's sessions to the others.",
-        "arrivals",
-        edit(Reconciler._reconcile, "needs_no_commit or ", ""),
     ),
     "late-last-value-ignored": Defect(
         "A node ignores the last value from a worker that has missed its deadline.",
