@@ -1,6 +1,6 @@
 """Opens a handle for a session that has arrived at this node without a call, as after a drain or a takeover."""
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, override
 
 from raftstore.core.hand_over_messages import HandOverRequest, Released
 from raftstore.core.proposals import Request
@@ -23,19 +23,24 @@ class Adoption(Binder):
     def __init__(self, holder: HandleHolder, session_id: str) -> None:
         super().__init__(holder, HandOverRequest(session_id, None))
 
+    @override
     async def _take_slot(self) -> None:
         """Take no slot. The backlog of arrivals has its own bound, and must not lose a session to a timeout."""
 
+    @override
     async def _first_read(self) -> None:
         self._check(self._record())
 
+    @override
     def _taking(self, record: SessionRecord, release: Released) -> Request:
         raise NothingToAdopt
 
+    @override
     def _check(self, record: SessionRecord | None) -> None:
         if self._registry.reconciler.step_under_lock(self._session_id) is not Step.OFFER:
             raise NothingToAdopt
 
+    @override
     async def _step_here(self, record: SessionRecord | None) -> SessionRecord | None:
         assert record is not None
         if self._registry.releases.is_in_the_way(self._session_id, self._holder):
@@ -55,6 +60,7 @@ class Adoption(Binder):
         request.is_own_version = True
         return await self._commit(request)
 
+    @override
     def _may_open(self) -> bool:
         """Return whether the new handle may be opened.
 
