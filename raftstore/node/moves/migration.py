@@ -41,14 +41,7 @@ async def migrate(
     freeze = requests.make(ops.freeze, (session_id, version, reason, to), timeout_ms)
     freeze.is_own_version = reason == "DRAIN"
     frozen = await runtime.give_up(freeze)
-    return await finish_move(runtime, requests, frozen.record, timeout_ms)
-
-
-async def finish_move(
-    runtime: ServingNode, requests: Requests, frozen: SessionRecord, timeout_ms: int | None
-) -> Session:
-    """Transfer a session that this node has frozen. If the cluster rejects that, thaw it and raise the rejection."""
-    step = (frozen.session_id, frozen.state_version)
+    step = (session_id, frozen.record.state_version)
     try:
         moved = await runtime.execute(requests.make(ops.transfer, step, timeout_ms), begun=True)
     except Rejected as refusal:
