@@ -71,6 +71,17 @@ async def test_a_failed_logout_cannot_end_a_later_binding(is_worker, is_closed):
         assert await server.host.get("alice") and bool(new) is not is_closed
 
 
+async def test_a_failed_logout_cannot_end_a_later_binding_with_the_same_epoch():
+    async with servers(1) as (server,):
+        old = await server.login()
+        refuse_once(server, ops.terminate)
+        with pytest.raises(Unavailable):
+            await old.logout()
+        await server.node.attach("alice", binding=old.binding)
+        assert await refusal_of(old.logout()) is Reason.OWNERSHIP_CONFLICT
+        assert server.node.owns("alice", old.epoch)
+
+
 @pytest.mark.parametrize("reaches_clients", [False, True])
 @both_hosts
 async def test_a_logout_that_meets_a_stall_ends_the_life(is_worker, reaches_clients):
