@@ -33,6 +33,53 @@ from tests.support.serving import LOOPS, WAIT_S, Api, Pki, run_on, serving
 PHONE = Binding("tunnel-1", "udp", "198.51.100.7:51820")
 V = {"expected_version": 1}
 
+# The lowest role that may make each request. It is written out, so that a change of a route must be made here too.
+ROLE_OF = {
+    ("GET", "/livez"): "metrics",
+    ("GET", "/metrics"): "metrics",
+    ("GET", "/readyz"): "metrics",
+    ("GET", "/settledz"): "metrics",
+    ("GET", "/v1/audit"): "read",
+    ("GET", "/v1/audit/files"): "read",
+    ("GET", "/v1/audit/files/{name}"): "read",
+    ("GET", "/v1/audit/head"): "read",
+    ("GET", "/v1/map"): "read",
+    ("GET", "/v1/openapi.json"): "read",
+    ("GET", "/v1/ops/{op_id}"): "read",
+    ("GET", "/v1/sessions"): "read",
+    ("GET", "/v1/sessions/{session_id}"): "read",
+    ("GET", "/v1/sessions/{session_id}/explain"): "read",
+    ("GET", "/v1/sessions/{session_id}/owns"): "read",
+    ("GET", "/v1/status"): "read",
+    ("GET", "/v1/table"): "read",
+    ("POST", "/v1/sessions"): "gateway",
+    ("POST", "/v1/sessions/{session_id}/attach"): "gateway",
+    ("POST", "/v1/sessions/{session_id}/create"): "gateway",
+    ("POST", "/v1/sessions/{session_id}/detach"): "gateway",
+    ("POST", "/v1/sessions/{session_id}/end"): "gateway",
+    ("POST", "/v1/sessions/{session_id}/failover"): "gateway",
+    ("POST", "/v1/sessions/{session_id}/migrate"): "gateway",
+    ("POST", "/v1/sessions/{session_id}/reattach"): "gateway",
+    ("POST", "/v1/sessions/{session_id}/renew"): "gateway",
+    ("POST", "/v1/sessions/{session_id}/resume"): "gateway",
+    ("POST", "/v1/sessions/{session_id}/set_value"): "gateway",
+    ("POST", "/v1/sessions/{session_id}/terminate"): "gateway",
+    ("GET", "/v1/worker"): "gateway",
+    ("POST", "/v1/bootstrap"): "operator",
+    ("POST", "/v1/debug/isolate"): "operator",
+    ("POST", "/v1/failover"): "operator",
+    ("POST", "/v1/leader/transfer"): "operator",
+    ("POST", "/v1/map"): "operator",
+    ("POST", "/v1/node/drain"): "operator",
+    ("POST", "/v1/node/undrain"): "operator",
+    ("GET", "/v1/snapshot"): "operator",
+    ("POST", "/v1/table"): "operator",
+}
+
+
+def with_ids(path: str) -> str:
+    return re.sub(r"\{.*?\}", "s", path)
+
 
 def forbidden(name: str, tmp_path: Path, *requests: tuple[str, str, Any]) -> list[str]:
     """Return the requests that vpn-1 forbids to the certificate `name`, with the error of each."""
@@ -102,37 +149,54 @@ async def test_a_certificate_needs_a_role_in_this_cluster_for_every_route(
     node, pki = FakeNode(), Pki(tmp_path)
     issued = certs._leaf(pki.ca, "operator", [holder], [ExtendedKeyUsageOID.CLIENT_AUTH], certs.CLIENT_LIFE)
     issued.write(tmp_path / "other.pem", tmp_path / "other.key")
-    paths = openapi.document()["paths"]
-    routes = [(method.upper(), re.sub(r"\{.*?\}", "s", path)) for path in paths for method in paths[path]]
-    assert {("GET", "/metrics"), ("GET", "/livez"), ("GET", "/v1/audit"), ("GET", "/v1/worker")} < set(routes)
     async with (
         Api(node, ApiEndpoint("tcp", None, Address("127.0.0.1", 0)), pki.server()) as api,
         Client(f"https://127.0.0.1:{api.port}", client_context(pki.files("other"))) as client,
     ):
-        for method, path in routes:
+        for method, path in ROLE_OF:
             with pytest.raises(Forbidden, match=r"names no role in the cluster test.*raftstore cert client NAME"):
-                await client._transport.json(method, path, {} if method == "POST" else None)
+                await client._transport.json(method, with_ids(path), {} if method == "POST" else None)
         with pytest.raises(Forbidden, match="raftstore cert renew operator"):
             await anext(client.events())
     assert node.calls == []
     assert sum("request from 127.0.0.1: this certificate names no role" in line for line in caplog.messages) == 1
 
 
-async def test_a_scraper_gets_only_metrics_and_health(tmp_path: Path) -> None:
-    pki = Pki(tmp_path)
+def test_the_description_names_the_role_of_each_request() -> None:
     paths = openapi.document()["paths"]
-    routes = [(method.upper(), re.sub(r"\{.*?\}", "s", path)) for path in paths for method in paths[path]]
-    statuses = {}
+    described = {(method.upper(), path): paths[path][method]["x-role"] for path in paths for method in paths[path]}
+    assert described == ROLE_OF
+
+
+@pytest.mark.parametrize(
+    ("name", "roles"),
+    [
+        ("scraper", {"metrics"}),
+        ("reader", {"metrics", "read"}),
+        ("neighbour", {"metrics", "read"}),
+        ("gateway", {"metrics", "read", "gateway"}),
+        ("vpn-1", {"metrics", "read", "gateway"}),
+        ("operator", {"metrics", "read", "gateway", "operator"}),
+    ],
+)
+async def test_a_certificate_may_make_exactly_the_requests_of_its_roles(
+    tmp_path: Path, name: str, roles: set[str]
+) -> None:
+    """Each request has an unknown argument. The node finds that right after it has checked the role."""
+    pki, statuses = Pki(tmp_path), {}
     async with (
         Api(FakeNode(), ApiEndpoint("tcp", None, Address("127.0.0.1", 0)), pki.server(), debug_faults=True) as api,
         aiohttp.ClientSession(f"https://127.0.0.1:{api.port}") as http,
     ):
-        tls = client_context(pki.files("scraper"))
-        for method, path in routes:
-            async with http.request(method, path, ssl=tls) as response:
-                statuses[path] = response.status
-    assert {path for path in statuses if statuses[path] != 403} == {"/metrics", "/livez", "/readyz", "/settledz"}
-    assert statuses["/metrics"] == statuses["/livez"] == 200
+        tls = client_context(pki.files(name))
+        for method, path in ROLE_OF:
+            argument = {"json" if method == "POST" else "params": {"unknown": 1}}
+            async with http.request(method, with_ids(path), ssl=tls, **argument) as response:
+                await response.read()
+                statuses[method, path] = response.status
+        async with http.get("/metrics", ssl=tls) as metrics, http.get("/livez", ssl=tls) as health:
+            assert metrics.status == health.status == 200
+    assert statuses == {request: 400 if role in roles else 403 for request, role in ROLE_OF.items()}
 
 
 def test_a_reader_may_run_no_operation(tmp_path: Path) -> None:
