@@ -10,7 +10,7 @@ import pytest
 from raftstore import Node, Reason, Rejected
 from raftstore.storage import last_values
 from raftstore.testing.waiting import until
-from tests.node.handles.rig import PATIENCE_MS, Server, both_hosts, has_value, servers
+from tests.node.handles.rig import PATIENCE_MS, Server, address, both_hosts, has_value, servers
 
 NAMES = [f"user-{number}" for number in range(10)]
 
@@ -149,9 +149,17 @@ async def logged_in_again(stopped, other):
 
 
 async def served_again(stopped, other):
-    """Life, epoch and value are the same afterwards."""
     async with restarted(stopped) as again:
         await again.reconnect(counter=1)
+
+
+async def served_under_the_same_epoch(stopped, other):
+    """Only a low-level binding keeps the epoch. Nothing but the process then tells it from the stopped handle's."""
+    before = await other.node.get("alice")
+    async with restarted(stopped) as again:
+        await again.node.attach("alice", binding=address(), timeout_ms=PATIENCE_MS)
+    after = await other.node.get("alice")
+    assert (after.created_at_ms, after.epoch, after.value) == (before.created_at_ms, before.epoch, before.value)
 
 
 async def overwritten(stopped, other):
@@ -167,7 +175,9 @@ async def is_written(node):
     return True
 
 
-@pytest.mark.parametrize("change", [taken_over, logged_in_again, served_again, overwritten])
+@pytest.mark.parametrize(
+    "change", [taken_over, logged_in_again, served_again, served_under_the_same_epoch, overwritten]
+)
 async def test_an_outdated_file_changes_nothing(change, caplog):
     async with after_a_lone_stop() as (stopped, other):
         put_back = without_the_file(stopped)
