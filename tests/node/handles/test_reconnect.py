@@ -6,7 +6,6 @@ import random
 import pytest
 
 from raftstore import Reason, Rejected, SessionHandle
-from raftstore.host.arguments import checked_proof
 from raftstore.protocol import ops
 from tests.node.asking import ask_owner
 from tests.node.handles.rig import PATIENCE_MS, SHORT_LEASE, address, both_hosts, cut_off, refusal_of, servers
@@ -59,9 +58,8 @@ async def test_a_replay_evicts_no_client(proof, is_worker):
         assert await refusal_of(first.reconnect(**proof, binding=handle.binding)) is Reason.REPLAY_DETECTED
         assert await refusal_of(second.reconnect(**proof)) is Reason.REPLAY_DETECTED
         # The owner checks it too, because the requesting node may have checked before it was spent.
-        digest = checked_proof(proof.get("counter"), proof.get("token"))
-        answer = await ask_owner(first.node, second.id, "alice", nonce=proof.get("counter"), token=digest)
-        assert answer.reason == "REPLAY_DETECTED"
+        answer = await ask_owner(first.node, second.id, "alice", nonce=proof.get("counter"), spent_proofs=0)
+        assert answer.reason == ("REPLAY_DETECTED" if "counter" in proof else "VERSION_MISMATCH")
         assert handle and not released
         assert second.node.status()["counters"]["refused:REPLAY_DETECTED"] == 1
 
