@@ -13,6 +13,7 @@ import pytest
 
 from raftstore.client import Client, NoAnswer, Placed, RequestFailed, Unreachable
 from raftstore.client.reading import placed_from, session_from
+from raftstore.client.streams import STREAM_SILENCE_S
 from raftstore.errors import InvalidArgument, OutcomeUnknown, Rejected, Unavailable
 from raftstore.node.http import cluster as cluster_routes
 from raftstore.testing.waiting import until
@@ -215,6 +216,18 @@ async def test_events_are_iterated(tmp_path: Path) -> None:
         node.failure = None
         with pytest.raises(InvalidArgument):
             await anext(client.events(-1))
+
+
+async def test_a_follower_continues_after_its_last_event_when_it_reconnects(tmp_path: Path) -> None:
+    async with connected(tmp_path) as (client, node):
+        node.add_event()
+        events = client.events()
+        assert (await anext(events))["number"] == 1
+        following = asyncio.ensure_future(anext(events))
+        await asyncio.sleep(2.5 * STREAM_SILENCE_S)
+        node.add_event()
+        assert (await following)["number"] == 2
+        await events.aclose()
 
 
 async def test_a_follower_notices_another_cluster_when_it_reconnects(tmp_path: Path) -> None:

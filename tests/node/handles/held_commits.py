@@ -1,9 +1,10 @@
 """Delays or refuses a node's operations, as a slow disk, a long link or an overload would."""
 
-from contextlib import contextmanager
+import asyncio
+from contextlib import asynccontextmanager, contextmanager
 
 from raftstore import Reason, Unavailable
-from raftstore.core.proposals import Answer
+from raftstore.core.proposals import Answer, Ticket
 from raftstore.testing.waiting import until
 
 
@@ -72,6 +73,28 @@ def held(server, *kinds):
         del runtime.submit
         for ticket in commits.tickets:
             server.node._call(lambda _, ticket=ticket: runtime.submit(ticket))
+
+
+@asynccontextmanager
+async def delayed(server, op, call):
+    """The block runs while the call's first such operation is on its way. Yields a task, which is done afterwards."""
+    task = asyncio.create_task(call)
+    try:
+        with held(server, op) as commits:
+            await until(lambda: commits.tickets or task.done())
+            assert not task.done(), task.result()
+            yield task
+        await asyncio.wait([task])
+    finally:
+        task.cancel()
+
+
+async def arrive_late(server, ticket):
+    """Commit an operation that the node would refuse by now, as if it had been sent before. Returns the record."""
+    answers = []
+    server.node._call(lambda runtime: runtime.core.submit(Ticket(ticket.request, answers.append)))
+    await until(lambda: answers)
+    return answers[0].record
 
 
 def refuse_once(server, op):

@@ -12,7 +12,7 @@ from raftstore.node.serving import open_releases
 from raftstore.ownership.events import event_as_dict
 from raftstore.protocol import ops
 from raftstore.testing.waiting import until
-from tests.node.handles.held_commits import held
+from tests.node.handles.held_commits import delayed, held
 from tests.node.handles.rig import SHORT_LEASE, address, both_hosts, cut_off, refusal_of, servers
 
 pytestmark = pytest.mark.usefixtures("without_tls")
@@ -175,6 +175,17 @@ async def test_a_call_keeps_the_last_value_of_an_owner_that_it_has_lost(patient_
             await takes.let_through()
             assert (await call).value == b"last"
             assert events_of(new, "take")[-1]["reason"] == "FAILOVER"
+
+
+async def test_the_last_value_of_a_release_that_was_kept_overwrites_no_later_save():
+    last_values = iter([b"last"])
+    async with servers(on_release=lambda _: next(last_values, None), reaches_clients=True) as (old, new, _):
+        await old.login(value=b"first")
+        async with delayed(new, ops.take, new.reconnect(counter=1)) as call:
+            kept = await old.arrival()
+            assert kept.value == b"last"
+            await kept.save(b"saved")
+        assert call.result().value == b"saved"
 
 
 @both_hosts
