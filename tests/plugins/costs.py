@@ -2,7 +2,7 @@
 
 A test's cost is its CPU time, with that of its child processes, or its duration if that is longer. A function is
 expensive if the average of its cases is. But each file keeps its cheapest function, if that costs little in all, so
-that the quick tier still reaches what the file is about. The tests of the guarantees in test_tiers.py stay too.
+that the quick tier still reaches what the file is about. The cases in tests/essential.txt are never listed.
 
 Measure on an idle machine. The first test of a file also pays for lazy imports and shared fixtures, so read the list
 before you copy from it.
@@ -15,6 +15,8 @@ from collections.abc import Generator, Mapping
 from statistics import fmean
 
 import pytest
+
+from tests.plugins.tiers import is_essential
 
 COST_MAX_S = 0.1  # somewhat above the cheapest entries of the list, because costs vary from run to run
 SPARED_MAX_S = 0.5  # for all cases of a file's cheapest function together
@@ -57,7 +59,8 @@ def too_expensive(costs_s: Mapping[str, float], limit_s: float) -> dict[str, flo
     """Given the cost of each case, return the functions that do not belong in the quick tier, with their average."""
     files = defaultdict(lambda: defaultdict(list))
     for nodeid, cost_s in costs_s.items():
-        files[nodeid.partition("::")[0]][nodeid.partition("[")[0]].append(cost_s)
+        if not is_essential(nodeid):
+            files[nodeid.partition("::")[0]][nodeid.partition("[")[0]].append(cost_s)
     found = {}
     for functions in files.values():
         over = {name: fmean(cases) for name, cases in functions.items() if fmean(cases) > limit_s}

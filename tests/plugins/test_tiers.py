@@ -1,32 +1,16 @@
-"""The list of expensive tests is current, and leaves quick tests for each package and each guarantee."""
+"""The lists of expensive and essential tests are current, and leave quick tests for each package and each guarantee."""
 
 import functools
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
-from tests.plugins.tiers import MARKED_AS_A_WHOLE, ROOT, expensive, names_of
+from tests.plugins.tiers import ESSENTIAL, MARKED_AS_A_WHOLE, ROOT, essential, expensive, is_expensive, names_of
 
 TEST = re.compile(r"^((?:@.*\n(?:[ )].*\n)*)*)(?:async )?def (test_\w+)", re.MULTILINE)  # with its decorators
-GUARANTEES = {
-    "Never two owners": [
-        "tests/core/test_never_two.py::test_a_paused_owner_owns_nothing_when_it_wakes_after_its_lease",
-        "tests/node/handles/test_reconnect.py::test_a_reconnect_at_the_same_node_ends_the_previous_handle",
-        "tests/gateway/test_clients.py::test_the_next_owner_starts_only_after_the_previous_one_has_stopped",
-    ],
-    "No lost writes": [
-        "tests/core/test_never_two.py::test_killing_all_nodes_at_the_same_time_loses_nothing_acknowledged",
-        "tests/raft/hazards/test_files.py::test_h5_nothing_is_acknowledged_before_it_is_on_disk",
-    ],
-    "Refuse rather than guess": [
-        "tests/core/test_never_two.py::test_a_refusal_is_known_to_all_callers_until_the_majority_is_back",
-    ],
-    "Everything is audited": [
-        "tests/node/test_node.py::test_audit_events_are_followed_from_any_number",
-        "tests/audit/test_disks.py::test_the_durable_index_never_runs_ahead_of_the_disk",
-    ],
-}
 
 
 @functools.cache
@@ -41,12 +25,12 @@ def quick_tests_in(file: str) -> set[str]:
     return {
         test
         for test, decorators in decorators_in(file).items()
-        if not re.search(r"mark\.(slow|real_clock)", decorators) and not names_of(test) & expensive()
+        if not re.search(r"mark\.(slow|real_clock)", decorators) and not is_expensive(test)
     }
 
 
-def test_each_entry_of_the_list_names_a_test():
-    for entry in expensive():
+def test_each_entry_of_the_lists_names_a_test():
+    for entry in expensive() | essential():
         file, _, name = entry.partition("[")[0].partition("::")
         assert decorators_in(file), entry
         assert not name or f"{file}::{name}" in decorators_in(file), entry
@@ -64,11 +48,15 @@ def test_each_package_has_quick_tests():
     assert [name for name in packages - folders if ".".join(["raftstore", *name.parts]) not in texts] == []
 
 
-def test_the_guarantees_are_those_of_the_readme():
-    assert re.findall(r"^\d\. \*\*(.+?)\.\*\*", (ROOT / "README.md").read_text(), re.MULTILINE) == list(GUARANTEES)
+def test_each_guarantee_of_the_readme_has_essential_tests():
+    guarantees = re.findall(r"^\d\. \*\*(.+?)\.\*\*", (ROOT / "README.md").read_text(), re.MULTILINE)
+    headings = re.findall(r"^# (.+)\ntests/", ESSENTIAL.read_text(), re.MULTILINE)
+    assert guarantees and headings[: len(guarantees)] == guarantees
 
 
-@pytest.mark.parametrize("guarantee", GUARANTEES)
-def test_each_guarantee_has_quick_tests(guarantee):
-    for test in GUARANTEES[guarantee]:
-        assert test in quick_tests_in(test.partition("::")[0])
+@pytest.mark.slow
+def test_plain_pytest_runs_each_essential_entry():
+    """Only a collection knows the ids of the cases, and all their markers."""
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-n", "0"]
+    listing = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    assert essential() - {name for nodeid in listing.splitlines() for name in names_of(nodeid)} == set()
