@@ -3,7 +3,6 @@
 import inspect
 import os
 import shutil
-from annotationlib import Format
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -11,6 +10,7 @@ from typing import Any
 
 from jepsen_like.check.user_code import CouldNotCheck, WrongName, explain, load, reference_to
 from raftstore import Gateway
+from raftstore.host.signatures import signature_of
 
 ENTRY = "10.0.0.{number}"
 LEASE_MS = 1_200  # short, so that many takeovers fit into a run
@@ -106,8 +106,6 @@ def _check_maker(maker: Callable[..., Any], name: str) -> None:
 def _check_arguments(function: Callable[..., Any], name: str, *arguments: str, advice: str = "") -> None:
     """Raise WrongName unless the function can be called with these arguments."""
     try:
-        inspect.signature(function, annotation_format=Format.STRING).bind(*arguments)
+        signature_of(function).bind(*arguments)
     except TypeError as problem:
         raise WrongName(f"{name} is called with ({', '.join(arguments)}), but: {problem}{advice}") from None
-    except ValueError:
-        return  # A compiled function may have no signature.

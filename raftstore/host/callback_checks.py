@@ -9,7 +9,6 @@ import asyncio
 import inspect
 import logging
 import warnings
-from annotationlib import Format
 from collections.abc import Awaitable, Callable
 from functools import partial
 from types import CodeType
@@ -17,6 +16,7 @@ from typing import Any
 
 from raftstore.errors import InvalidArgument
 from raftstore.host.plain_callbacks import PlainCallback
+from raftstore.host.signatures import signature_of
 from raftstore.system.stack import level_of_caller
 
 log = logging.getLogger("raftstore.callbacks")
@@ -53,25 +53,13 @@ def _has_yield(callback: object) -> bool:
 
 def _why_call_fails(callback: Callable[..., object], arguments: tuple[str, ...]) -> str | None:
     """Return why the callback cannot take these arguments, or None if it can or if that is unknown."""
-    if _is_decorated(callback):
-        return None
-    try:
-        signature = inspect.signature(callback, follow_wrapped=False, annotation_format=Format.STRING)
-    except TypeError, ValueError:  # Many builtins have no signature.
-        return None
+    signature = signature_of(callback)
     try:
         signature.bind(*arguments)
     except TypeError as mismatch:
         name = getattr(callback, "__qualname__", type(callback).__name__)
         return f"{name}({', '.join(signature.parameters)}) cannot be called that way: {mismatch}"
     return None
-
-
-def _is_decorated(callback: object) -> bool:
-    """Return whether the callback may show another function's signature. A decorator can add or drop arguments."""
-    if hasattr(callback, "__wrapped__") or hasattr(callback, "__signature__"):
-        return True
-    return isinstance(callback, partial) and _is_decorated(callback.func)
 
 
 class Calls:
