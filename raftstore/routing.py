@@ -41,6 +41,7 @@ from struct import Struct
 
 from raftstore.config.nodes import node_tag
 from raftstore.errors import InvalidArgument
+from raftstore.protocol.plain import checked_type, plain
 
 # -- ids that name their node ----------------------------------------------------------------------------------------
 
@@ -56,7 +57,7 @@ _FORM = re.compile(f"{VERSION}[0-9a-f]{{{PREFIX_CHARS - len(VERSION)}}}{_REST}",
 
 def minted_prefix(node_id: str) -> str:
     """Return the 10 characters with which every id made for this node begins."""
-    return VERSION + node_tag(node_id)
+    return VERSION + node_tag(checked_type("node_id", node_id, str))
 
 
 def mint(node_id: str, entropy: Callable[[int], bytes]) -> str:
@@ -66,7 +67,7 @@ def mint(node_id: str, entropy: Callable[[int], bytes]) -> str:
 
 def is_minted(session_id: str) -> bool:
     """Return whether the id has this form. Anyone can write such an id, so this does not prove that a node made it."""
-    return _FORM.fullmatch(session_id) is not None
+    return _FORM.fullmatch(checked_type("session_id", session_id, str)) is not None
 
 
 # -- where a new session should start ----------------------------------------------------------------------------------
@@ -128,16 +129,19 @@ class Placement:
     """Holds the nodes and their weights, and answers for any session id. It is immutable and thread-safe."""
 
     def __init__(self, weights: abc.Mapping[str, int]) -> None:
+        weights = {checked_type("weights", node_id, str): plain(weight) for node_id, weight in weights.items()}
         self.weights = dict(sorted(weights.items()))
         self._named = {minted_prefix(node_id): node_id for node_id in weights}
         self._seeds = [(_seed(node_id), weight, node_id) for node_id, weight in self.weights.items() if weight]
 
     def named_node(self, session_id: str) -> str | None:
         """Return the node for which the id was made, or None if the id names no node of this cluster."""
+        session_id = plain(session_id)
         return self._named.get(session_id[:PREFIX_CHARS]) if is_minted(session_id) else None
 
     def preferred_node(self, session_id: str) -> str | None:
         """Return the node that the id names, or else the one that the formula advises. None if all weights are 0."""
+        session_id = plain(session_id)
         return self.named_node(session_id) or self._advised_node(session_id)
 
     def _advised_node(self, session_id: str) -> str | None:

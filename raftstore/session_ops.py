@@ -8,11 +8,14 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable
 
 from raftstore.protocol import ops
+from raftstore.protocol.plain import checked_type
 from raftstore.types import Binding, Session
 
 PROMISE_MS = 250  # how long `promise` holds a session by default
 PROMISE_MAX_MS = 1_000  # the longest that a promise can delay a move: half the default operation timeout
 PROMISED_FOR = ops.Number("for_ms", 0, PROMISE_MAX_MS)
+PROMISED_EPOCH = ops.Number("epoch", optional=True)
+AFTER_EVENT = ops.Number("after", high=ops.SEQ_MAX)
 CONSISTENCY = ops.Choice("consistency", ("linearizable", "local"))  # of a read
 _CREATE = ops.Flag("create")
 
@@ -179,7 +182,7 @@ class SessionOps(ABC):
         If the other node cannot take the session, the call raises `Rejected`. The session then stays with this node,
         but its client has to reattach. The error's `session` shows its current version.
         """
-        return await self._do(ops.migrate, (session_id, expected_version, to), timeout_ms)
+        return await self._do(ops.migrate, (session_id, expected_version, checked_type("to", to, str)), timeout_ms)
 
     async def resume(
         self,

@@ -27,6 +27,7 @@ from raftstore.client.unix_connector import unix_connector
 from raftstore.client.writing import check_field, payload_of, query_parameter
 from raftstore.errors import InvalidArgument
 from raftstore.protocol.ops import Number
+from raftstore.protocol.plain import plain
 
 CONNECT_TIMEOUT_S = 3.0
 CALLS_AT_ONCE_MAX = 256  # each uses its own connection; further calls queue
@@ -131,7 +132,7 @@ class HttpTransport:
         headers: Mapping[str, str] | None = None,
     ) -> tuple[int, bytes]:
         total_s = self._timeout_s
-        timeout_ms = (body or query or {}).get("timeout_ms")
+        timeout_ms = plain((body or query or {}).get("timeout_ms"))
         if isinstance(timeout_ms, int):
             check_field(_TIMEOUT_MS, timeout_ms)
             total_s = max(total_s, timeout_ms / 1000 + ANSWER_MARGIN_S)

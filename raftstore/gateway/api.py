@@ -10,10 +10,12 @@ from raftstore.gateway.deadline import GateChoice
 from raftstore.gateway.engine import Engine
 from raftstore.gateway.modes.mode import Mode, ModeMaker
 from raftstore.node.gateway_api import Node
+from raftstore.protocol.plain import plain
+from raftstore.system.unique import Unique
 from raftstore.types import Session
 
 
-class Gateway(ABC):
+class Gateway(Unique, ABC):
     """Serves clients through your own data path. Implement `carry`, `release` and `endpoints`. For example::
 
         async with Node(config, "vpn-1") as node, MyGateway(node) as gateway:
@@ -37,7 +39,7 @@ class Gateway(ABC):
         self.node = node  #: The node whose clients this gateway serves.
         data_path = self if isinstance(self, DataPath) else SubclassPath(self)
         # Only the library's own data paths have a mode. A subclass may still set `prefix` after this call.
-        self.__engine = Engine(node, data_path, lambda: self.prefix, gate, _mode, self.why_not_serving)
+        self.__engine = Engine(node, data_path, lambda: plain(self.prefix), gate, _mode, self.why_not_serving)
 
     # --- methods to override ------------------------------------------------------------------------------------------
     @abstractmethod
@@ -65,10 +67,10 @@ class Gateway(ABC):
         remove it.
         """
 
-    async def prepare(self) -> None:  # noqa: B027 - a subclass need not override it
+    async def prepare(self) -> None:
         """Create the device and attach `self.gate` to it. Called again whenever the data path has a problem."""
 
-    async def close(self) -> None:  # noqa: B027 - a subclass need not override it
+    async def close(self) -> None:
         """Close whatever `prepare` opened. The data path itself may be left in place."""
 
     def problem(self) -> str | None:
@@ -175,7 +177,8 @@ class SubclassPath(DataPath):
 
     async def endpoints(self) -> Mapping[str, str | None]:
         """Delegate to the subclass."""
-        return await self._gateway.endpoints()
+        found = await self._gateway.endpoints()
+        return {plain(session_id): plain(address) for session_id, address in found.items()}
 
     async def prepare(self) -> None:
         """Delegate to the subclass."""
@@ -187,8 +190,8 @@ class SubclassPath(DataPath):
 
     def problem(self) -> str | None:
         """Delegate to the subclass."""
-        return self._gateway.problem()
+        return plain(self._gateway.problem())
 
     def warnings(self) -> Sequence[str]:
         """Delegate to the subclass."""
-        return self._gateway.warnings()
+        return [plain(warning) for warning in self._gateway.warnings()]

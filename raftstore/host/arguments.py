@@ -6,6 +6,8 @@ from typing import NamedTuple
 
 from raftstore.errors import InvalidArgument
 from raftstore.protocol import ops
+from raftstore.protocol.ending import CREATED_AT_MS_OF_A_SESSION
+from raftstore.protocol.plain import all_plain, plain
 from raftstore.types import Session, seen_proofs
 
 TOKEN_BYTES_MAX = 1_024  # A longer token is refused. Pass its hash instead.
@@ -17,6 +19,7 @@ RELEASE_VETO = ops.Flag("release_veto", optional=True)
 BINDING = ops.Transport("binding")
 MAYBE_VALUE = ops.Value(optional=True)
 REPLACE = ops.Flag("replace")
+EPOCH = ops.Number("epoch", 1, optional=True)
 _COUNTER = ops.Number("counter", 1)
 _IF_UNCHANGED = ops.Flag("if_unchanged")
 
@@ -34,11 +37,15 @@ class Verified(NamedTuple):
 def checked_session(session: Session, new_value: bytes | None, if_unchanged: bool) -> Verified:
     """Return what a reconnect requires of the session. Raises InvalidArgument."""
     if not isinstance(session, Session):
-        raise InvalidArgument("session", "must be the Session whose value you verified; `get` returns it")
+        problem = f"must be the Session whose value you verified, not {type(session).__name__}; `get` returns it"
+        raise InvalidArgument("session", problem)
     _IF_UNCHANGED.validate(if_unchanged)
+    session_id, created_at_ms, epoch = all_plain(session.session_id, session.created_at_ms, session.epoch)
+    CREATED_AT_MS_OF_A_SESSION.validate(created_at_ms)  # A program may have rebuilt the session from its own records.
+    EPOCH.validate(epoch)
     must_match = if_unchanged or new_value is not None
     expected_value = (session.value or b"") if must_match else None
-    return Verified(session.session_id, session.created_at_ms, expected_value, session.epoch, seen_proofs(session))
+    return Verified(session_id, created_at_ms, expected_value, epoch, seen_proofs(session))
 
 
 def checked_proof(counter: int | None, token: bytes | None) -> bytes | None:
@@ -48,10 +55,10 @@ def checked_proof(counter: int | None, token: bytes | None) -> bytes | None:
     if token is None:
         if type(counter) is float or (type(counter) is int and counter > ops.NUMBER_MAX):
             advice = "pass a time in microseconds, such as time.time_ns() // 1000, or a random nonce as `token`"
-            raise InvalidArgument("counter", f"{_COUNTER.problem}; {advice}")
+            raise InvalidArgument("counter", f"{_COUNTER.problem_with(counter)}; {advice}")
         _COUNTER.validate(counter)
         return None
-    if not isinstance(token, bytes):
+    if type(token) is not bytes:
         raise InvalidArgument("token", ops.must_be_bytes(token))
     if not 0 < len(token) <= TOKEN_BYTES_MAX:
         raise InvalidArgument("token", f"must be 1 to {TOKEN_BYTES_MAX} bytes, but has {len(token)} bytes")
@@ -64,8 +71,7 @@ def last_value_from(result: object, session_id: str, log: logging.Logger) -> byt
     An unusable value is only logged, because failing would keep the session here forever. Other objects are ignored,
     because a callback such as `connections.pop` returns one without meaning to save it.
     """
-    if isinstance(result, (bytearray, memoryview)):
-        result = bytes(result)
+    result = bytes(result) if isinstance(result, (bytearray, memoryview)) else plain(result)
     if not isinstance(result, (bytes, str)):
         return None
     try:

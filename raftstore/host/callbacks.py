@@ -23,6 +23,7 @@ from raftstore.host.callback_checks import checked
 from raftstore.host.dispatch import Dispatcher, Occasion, StillRunningError
 from raftstore.host.handle import BaseHandle
 from raftstore.host.pacing import Pacer
+from raftstore.protocol.plain import plain
 from raftstore.system.backlog import Backlog
 from raftstore.types import Reason
 
@@ -48,9 +49,10 @@ class Options(NamedTuple):
     on_release: Callable[[Any], object] | None = None
     release_veto: bool | None = None
 
-    def validate(self) -> None:
-        """Raise InvalidArgument if an option is unusable."""
-        TTL_MS.validate(self.ttl_ms)
+    def validated(self) -> Options:
+        """Return the options as plain values. Raises InvalidArgument if one is unusable."""
+        ttl_ms = plain(self.ttl_ms)
+        TTL_MS.validate(ttl_ms)
         KEEP_ALIVE.validate(self.keep_alive)
         RELEASE_VETO.validate(self.release_veto)
         if self.on_arrival is not None:
@@ -59,6 +61,7 @@ class Options(NamedTuple):
             checked(self.on_release, "on_release", "handle")
             if self.release_veto is None:
                 raise InvalidArgument("release_veto", _CHOOSE_VETO)
+        return self._replace(ttl_ms=ttl_ms)
 
 
 class HostCallbacks:

@@ -19,7 +19,9 @@ from functools import partial
 from typing import Protocol, Self
 
 from raftstore.errors import Unavailable
+from raftstore.protocol.plain import plain
 from raftstore.system.bridge import settle
+from raftstore.system.unique import Unique
 from raftstore.types import Binding, Session
 
 REPLACED = "REPLACED"  # the end reason when the session was bound again on the same node
@@ -46,7 +48,7 @@ class Writes(Protocol):
 MakeHandle = Callable[[Session, Owns, Writes], "BaseHandle"]
 
 
-class BaseHandle:
+class BaseHandle(Unique):
     """The non-blocking part of a handle. Any thread may use it."""
 
     session_id: str  #: The id of the session.
@@ -146,7 +148,7 @@ class SessionHandle(BaseHandle):
         Calls may overlap. They take effect in the order in which they were made, and before a later `close`. Those that
         wait for a commit are merged: the next commit stores only the newest value, and completes them all.
         """
-        await self._writes.save(self, value, timeout_ms)
+        await self._writes.save(self, plain(value), plain(timeout_ms))
 
     async def close(self) -> None:
         """End the handle when its connection is gone. The client can reconnect within `reattach_window_ms`.
@@ -167,7 +169,7 @@ class SessionHandle(BaseHandle):
         again: it retries the logout, unless the session has been bound or moved since, the node has restarted, or a
         worker has lost its connection. Meanwhile the node does not offer the session to `on_arrival`.
         """
-        await self._writes.logout(self, timeout_ms)
+        await self._writes.logout(self, plain(timeout_ms))
 
 
 class BlockingSessionHandle(BaseHandle):
@@ -193,7 +195,7 @@ class BlockingSessionHandle(BaseHandle):
 
     def save(self, value: bytes, *, timeout_ms: int | None = None) -> None:
         """Replace the session's value. See `SessionHandle.save`."""
-        self._run(self._writes.save(self, value, timeout_ms))
+        self._run(self._writes.save(self, plain(value), plain(timeout_ms)))
 
     def close(self) -> None:
         """End the handle when its connection is gone. See `SessionHandle.close`."""
@@ -203,4 +205,4 @@ class BlockingSessionHandle(BaseHandle):
 
     def logout(self, *, timeout_ms: int | None = None) -> None:
         """End the session. See `SessionHandle.logout`."""
-        self._run(self._writes.logout(self, timeout_ms))
+        self._run(self._writes.logout(self, plain(timeout_ms)))

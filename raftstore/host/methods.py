@@ -7,6 +7,8 @@ from typing import Any, NamedTuple, Protocol, overload
 from raftstore.host.arguments import Verified, checked_session
 from raftstore.host.handle import BlockingSessionHandle, SessionHandle
 from raftstore.protocol.ending import life_of
+from raftstore.protocol.plain import all_plain, plain
+from raftstore.system.unique import Unique
 from raftstore.types import Binding, ListedSession, Session
 
 
@@ -58,7 +60,7 @@ class Calls(Protocol):
         """End that life, or else the current one, and return whether it was still going on."""
 
 
-class Host:
+class Host(Unique):
     """A `SessionHost` or a `WorkerHost`. Use it to annotate code that works with either."""
 
     _host: Calls
@@ -114,7 +116,8 @@ class Host:
         paused or blocked, the call ends half a second after its timeout. If the caller has timed out or was cancelled,
         the host closes the handle that it would have returned.
         """
-        handle: SessionHandle = await self._host.login(session_id, binding, value, ttl_ms, policy, timeout_ms, replace)
+        arguments = all_plain(session_id, binding, value, ttl_ms, policy, timeout_ms, replace)
+        handle: SessionHandle = await self._host.login(*arguments)
         return handle
 
     async def get(self, session_id: str, *, timeout_ms: int | None = None) -> Session:
@@ -125,7 +128,7 @@ class Host:
 
         Raises Rejected with SESSION_NOT_FOUND if there is no such session, or with SESSION_TERMINATED if it has ended.
         """
-        return await self._host.get(session_id, timeout_ms)
+        return await self._host.get(plain(session_id), plain(timeout_ms))
 
     async def sessions(
         self, *, prefix: str | None = None, timeout_ms: int | None = None
@@ -144,6 +147,7 @@ class Host:
 
         With the sticky strategy, you get only the sessions of this host's node.
         """
+        prefix, timeout_ms = all_plain(prefix, timeout_ms)
         page = await self._host.list_page(prefix, None, timeout_ms)
         while True:
             for session in page.sessions:
@@ -227,9 +231,9 @@ class Host:
         A last value changes the value during each reconnect. If your program returns those, or saves often, reconnect
         without either option, and then save what you derive from the handle's `value`.
         """
-        handle: SessionHandle = await self._host.reconnect(
-            checked_session(session, value, if_unchanged), binding, counter, token, value, ttl_ms, timeout_ms
-        )
+        verified = checked_session(session, value, if_unchanged)
+        arguments = all_plain(binding, counter, token, value, ttl_ms, timeout_ms)
+        handle: SessionHandle = await self._host.reconnect(verified, *arguments)
         return handle
 
     async def end(self, session_id: str | Session, *, reason: str = "POLICY", timeout_ms: int | None = None) -> bool:
@@ -254,10 +258,10 @@ class Host:
         and this raises Unavailable with NOT_RELEASED. A node that cannot end the session, for example because it is
         a witness, raises Rejected with another node in `ask_instead`. The timeout is that of `login`.
         """
-        return await self._host.end(*life_of(session_id), reason, timeout_ms)
+        return await self._host.end(*life_of(session_id), plain(reason), plain(timeout_ms))
 
 
-class BlockingHost(ABC):
+class BlockingHost(Unique, ABC):
     """A `BlockingSessionHost` or a `BlockingWorkerHost`. Use it to annotate code that works with either."""
 
     _host: Calls
@@ -283,17 +287,17 @@ class BlockingHost(ABC):
         replace: bool = True,
     ) -> BlockingSessionHandle:
         """Start a new life of the session. See `SessionHost.login`."""
-        handle: BlockingSessionHandle = self._run(
-            self._host.login(session_id, binding, value, ttl_ms, policy, timeout_ms, replace)
-        )
+        arguments = all_plain(session_id, binding, value, ttl_ms, policy, timeout_ms, replace)
+        handle: BlockingSessionHandle = self._run(self._host.login(*arguments))
         return handle
 
     def get(self, session_id: str, *, timeout_ms: int | None = None) -> Session:
         """Return the session if it has not ended. See `SessionHost.get`."""
-        return self._run(self._host.get(session_id, timeout_ms))
+        return self._run(self._host.get(plain(session_id), plain(timeout_ms)))
 
     def sessions(self, *, prefix: str | None = None, timeout_ms: int | None = None) -> Iterator[ListedSession]:
         """Yield the sessions of all nodes that have not ended. See `SessionHost.sessions`."""
+        prefix, timeout_ms = all_plain(prefix, timeout_ms)
         page = self._run(self._host.list_page(prefix, None, timeout_ms))
         yield from page.sessions
         while page.next is not None:
@@ -341,13 +345,11 @@ class BlockingHost(ABC):
         if_unchanged: bool = False,
     ) -> BlockingSessionHandle:
         """Continue the life that you have verified. See `SessionHost.reconnect`."""
-        handle: BlockingSessionHandle = self._run(
-            self._host.reconnect(
-                checked_session(session, value, if_unchanged), binding, counter, token, value, ttl_ms, timeout_ms
-            )
-        )
+        verified = checked_session(session, value, if_unchanged)
+        arguments = all_plain(binding, counter, token, value, ttl_ms, timeout_ms)
+        handle: BlockingSessionHandle = self._run(self._host.reconnect(verified, *arguments))
         return handle
 
     def end(self, session_id: str | Session, *, reason: str = "POLICY", timeout_ms: int | None = None) -> bool:
         """End the session, and return when none of its handles is live. See `SessionHost.end`."""
-        return self._run(self._host.end(*life_of(session_id), reason, timeout_ms))
+        return self._run(self._host.end(*life_of(session_id), plain(reason), plain(timeout_ms)))

@@ -5,7 +5,6 @@ every call meets its timeout. Callbacks run on other threads (callback_threads.p
 """
 
 import asyncio
-import copy
 import functools
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from contextlib import suppress
@@ -19,6 +18,7 @@ from raftstore.node.node import START_TIMEOUT_MS, Node
 from raftstore.status import AuditEvent
 from raftstore.system.interpreter_exit import ExitStop
 from raftstore.system.threads import LoopThread
+from raftstore.system.unique import Unique, view_of
 from raftstore.types import Reason
 
 LAST_ANSWERS_S = 5.0  # how long a stop waits for calls in progress, and then for callbacks, before proceeding
@@ -57,7 +57,7 @@ def _registers[**P](method: Callable[Concatenate[Node, P], None]) -> Callable[Co
     return cast("Callable[Concatenate[BlockingNode, P], None]", call)
 
 
-class BlockingNode:
+class BlockingNode(Unique):
     """A `Node` for programs that use threads instead of asyncio.
 
     It has the same methods as `Node`. You can call them from any thread, and each call blocks until it is done.
@@ -95,8 +95,8 @@ class BlockingNode:
         self._node = Node(
             config, node_id, insecure=insecure, api=api, wait_for_address=wait_for_address, health_port=health_port
         )
-        self._calls = LoopThread(f"raftstore-{node_id}-calls")
-        self._callbacks = CallbackThreads(f"raftstore-{node_id}-callbacks")
+        self._calls = LoopThread(f"raftstore-{self.node_id}-calls")
+        self._callbacks = CallbackThreads(f"raftstore-{self.node_id}-callbacks")
         self._node._runtime.dispatcher.threads = self._callbacks
         self._at_exit = ExitStop()
 
@@ -169,7 +169,7 @@ class BlockingNode:
 
     def asked_by(self, name: str) -> Self:
         """Return a view of this node that attributes changes to `name`. See `Node.asked_by`."""
-        same = copy.copy(self)
+        same = view_of(self)
         same._node = self._node.asked_by(name)
         return same
 

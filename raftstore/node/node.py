@@ -5,7 +5,6 @@
 """
 
 import asyncio
-import copy
 import functools
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import suppress
@@ -48,9 +47,11 @@ from raftstore.ownership import to_session
 from raftstore.ownership.gateway_reports import check_names
 from raftstore.protocol import ops
 from raftstore.protocol.ending import life_of
+from raftstore.protocol.plain import all_plain, checked_type, plain, text_or_none
+from raftstore.protocol.structures import checked_changes, checked_map, checked_op_id, checked_peers
 from raftstore.protocol.table_limits import operation_for
 from raftstore.routing import Placement
-from raftstore.session_ops import CONSISTENCY, PROMISE_MS, PROMISED_FOR
+from raftstore.session_ops import AFTER_EVENT, CONSISTENCY, PROMISE_MS, PROMISED_EPOCH, PROMISED_FOR
 from raftstore.status import (
     AuditEvent,
     DrainProgress,
@@ -66,6 +67,7 @@ from raftstore.system.log_queue import LOG_QUEUE
 from raftstore.system.platform import require_node_platform
 from raftstore.system.tasks import TaskSet, shielded
 from raftstore.system.threads import loop_has_ended
+from raftstore.system.unique import Unique, view_of
 from raftstore.transport.tls import TlsContexts, TlsFiles
 from raftstore.types import Binding, OpId, Reason, Session, SessionState, Table
 
@@ -77,7 +79,7 @@ ASKED_BY = ops.Word("asked_by")
 STOPPED_BEFORE_ANSWER = Answer(False, Reason.NODE_STOPPING)  # what a caller gets if the node's loop ends first
 
 
-class Node(NodeApi):
+class Node(NodeApi, Unique):
     """One node of the cluster, running inside your program. For example::
 
         async with Node(ClusterConfig.load("cluster.conf"), "vpn-1") as node:
@@ -129,6 +131,7 @@ class Node(NodeApi):
         if not isinstance(config, ClusterConfig):
             advice = "read the file with ClusterConfig.load(path)"
             raise InvalidArgument("config", f"must be a ClusterConfig, not {type(config).__name__}; {advice}")
+        node_id, health_port = all_plain(node_id, health_port)
         config.node(node_id)  # This raises ConfigError if cluster.conf has no such node.
         if type(health_port) is not int or not 0 <= health_port <= 65_535:
             raise InvalidArgument("health_port", f"must be an int from 1 to 65535, or 0 for none, not {health_port!r}")
@@ -168,7 +171,7 @@ class Node(NodeApi):
         caller_loop = asyncio.get_running_loop()
         if runtime.dispatcher.loop is not None:
             raise Unavailable(Reason.NODE_STOPPING, f"{self.node_id} was already started once; create a new Node")
-        until_ns = runtime.clock.now_ns() + (wait_ms or 0) * 1_000_000
+        until_ns = runtime.clock.now_ns() + (plain(wait_ms) or 0) * 1_000_000
         try:
             if runtime.environment.queues_log:
                 LOG_QUEUE.open(runtime, runs_here=not self._own_thread)
@@ -205,7 +208,7 @@ class Node(NodeApi):
         summary in the log counts those values, and any that are or may be lost. See "Stops and drains" in the manual.
         """
         runtime = self._runtime
-        runtime.shutdown.set_release_timeout(release_timeout_ms)
+        runtime.shutdown.set_release_timeout(plain(release_timeout_ms))
         if self._is_forked():
             return
         if runtime.dispatcher.loop is not None and not self._bridge.has_ended:
@@ -249,20 +252,21 @@ class Node(NodeApi):
 
         For example, ``await node.asked_by("alice").drain()``. Without this, the trail names only the node.
         """
+        name = plain(name)
         ASKED_BY.validate(name)
-        same = copy.copy(self)
+        same = view_of(self)
         same._requests = Requests(self.config, self._runtime.current_map, name)
         return same
 
     def _with_priority(self) -> Self:
         """Return a view of this running node for its gateway, whose operations are accepted even under overload."""
-        same = copy.copy(self)
+        same = view_of(self)
         same._requests = self._requests.with_priority()
         return same
 
     async def wait_ready(self, wait_ms: int) -> None:
         """Wait until this node can serve. After `wait_ms` milliseconds, raise Unavailable with the reason."""
-        await self._bridge.run(self._opened().wait_ready(wait_ms))
+        await self._bridge.run(self._opened().wait_ready(plain(wait_ms)))
 
     async def wait_failed(self) -> str:
         """Wait until the node has failed permanently, and return the reason.
@@ -315,6 +319,8 @@ class Node(NodeApi):
 
     # --- operations: SessionOps has their methods ----------------------------------------------------------------
     def _do(self, op: ops.Operation, fields: tuple[Any, ...], timeout_ms: int | None) -> Awaitable[Session]:
+        fields = all_plain(*fields)
+        timeout_ms = plain(timeout_ms)
         if op.creates:
             chosen_id, *others = fields
             fields = (self._runtime.id_of_new_session(chosen_id, self._runtime.environment.entropy), *others)
@@ -350,6 +356,7 @@ class Node(NodeApi):
         waits until that owner's lease of the moment has expired, so the default timeout doubles. Traffic that checks
         neither a handle nor `owns` may go on. A hook that still cannot release the client closes its gate for all.
         """
+        reason, timeout_ms = all_plain(reason, timeout_ms)
         return await self._end_life(*life_of(session_id), reason=reason, force=force, timeout_ms=timeout_ms)
 
     async def _end_life(
@@ -422,11 +429,17 @@ class Node(NodeApi):
         Your program can be paused between this check and the action that it guards. To be safe even then, pass the
         epoch as a fencing token to any system that receives the node's actions.
         """
+        if type(session_id) is not str:  # A call for each packet would double the cost of this method.
+            session_id = checked_type("session_id", session_id, str)
+        if epoch is not None and type(epoch) is not int:
+            epoch = checked_type("epoch", epoch, int)
         runtime = self._runtime
         return runtime.is_open and runtime.owned.owns(session_id, epoch)
 
     def owned_epoch(self, session_id: str) -> int | None:
         """Return the epoch under which this node may act for the session right now, or None if it may not."""
+        if type(session_id) is not str:
+            session_id = checked_type("session_id", session_id, str)
         runtime = self._runtime
         return runtime.owned.epoch(session_id) if runtime.is_open else None
 
@@ -440,7 +453,9 @@ class Node(NodeApi):
         A handle of this node's host or workers waits for that time too. A session that has a handle gets no promise:
         `owns` is then False, unless `for_ms` is 0.
         """
+        session_id, epoch, for_ms = all_plain(session_id, epoch, for_ms)
         ops.SESSION_ID.validate(session_id)
+        PROMISED_EPOCH.validate(epoch)
         PROMISED_FOR.validate(for_ms)
         runtime = self._runtime
         if not runtime.is_open:
@@ -468,6 +483,7 @@ class Node(NodeApi):
         With the "shared" strategy this is only a hint; use `get` to find the current owner. You can call this from any
         thread.
         """
+        session_id = plain(session_id)
         ops.SESSION_ID.validate(session_id)
         if self.config.is_sticky and (named := self._runtime.sticky_node(session_id)):
             return named
@@ -481,7 +497,7 @@ class Node(NodeApi):
         A node that has just started may not have the map yet. To find the address that your own server should listen
         on, use `node.config.node(node.node_id).public_address`, which comes from `cluster.conf`.
         """
-        return self._runtime.public_address(node_id)
+        return self._runtime.public_address(text_or_none("node_id", node_id))
 
     async def get(
         self, session_id: str, *, consistency: str = "linearizable", timeout_ms: int | None = None
@@ -493,6 +509,8 @@ class Node(NodeApi):
 
         Raises Rejected with SESSION_NOT_FOUND if there is no such session.
         """
+        session_id = plain(session_id)
+        timeout_ms = plain(timeout_ms)
         ops.SESSION_ID.validate(session_id)
         self._requests.timeout_ms.validate(timeout_ms)
         if elsewhere := self._runtime.why_elsewhere(session_id):
@@ -505,6 +523,7 @@ class Node(NodeApi):
 
         With `consistency="local"`, return it immediately.
         """
+        consistency = plain(consistency)
         CONSISTENCY.validate(consistency)
         runtime = self._opened()
         if consistency == "linearizable" and not runtime.core.may_read_now():
@@ -523,6 +542,7 @@ class Node(NodeApi):
         `consistency` is the same as for `get`. Without a majority, a "local" backup also includes the log entries that
         the node does not know to be committed.
         """
+        consistency = plain(consistency)
         runtime = await self._ready_to_read(consistency)
         backup = self._bridge.call(lambda: Backup(runtime.core, runtime.persistence, is_local=consistency == "local"))
         try:
@@ -556,6 +576,9 @@ class Node(NodeApi):
 
         Raises Unavailable with OVERLOADED if too many listings are in progress.
         """
+        owner = text_or_none("owner", owner)
+        after = text_or_none("after", after)
+        limit, prefix, timeout_ms = all_plain(limit, prefix, timeout_ms)
         self._requests.timeout_ms.validate(timeout_ms)
         runtime = await self._ready_to_read(consistency, timeout_ms)
         return await self._bridge.run(runtime.listings.page(owner, state, limit, after, prefix))
@@ -570,7 +593,7 @@ class Node(NodeApi):
 
     def explain(self, session_id: str) -> Explanation:
         """Return who owns the session, since when, and why a reattach here would be refused, as plain JSON types."""
-        return self._call(lambda runtime: status.explain(runtime, session_id))
+        return self._call(lambda runtime: status.explain(runtime, plain(session_id)))
 
     def outcome(self, op_id: OpId) -> Outcome | None:
         """Look up the result of an operation that raised OutcomeUnknown.
@@ -578,6 +601,7 @@ class Node(NodeApi):
         The `outcome` key stays "unknown" until the operation is decided. Call this on the node that received the
         operation, because other nodes do not know it and return None. A node forgets all outcomes when it restarts.
         """
+        op_id = checked_op_id(op_id)
         return self._call(lambda runtime: status.outcome(runtime, op_id))
 
     def ready(self) -> list[tuple[str, bool, str]]:
@@ -625,6 +649,8 @@ class Node(NodeApi):
         One event named "AuditGap" stands for the events that this node lacks, for example because it caught up from a
         snapshot. It has only the keys `event`, `from`, `to` and `number`. Another node may have those events.
         """
+        after, cluster_id = all_plain(after, cluster_id)
+        AFTER_EVENT.validate(after)
         if cluster_id is not None:  # Once is enough, because a node must be restarted to join another cluster.
             require_cluster(checked_cluster_id("cluster_id", cluster_id), self.cluster_id(), self.node_id)
         while True:
@@ -655,6 +681,8 @@ class Node(NodeApi):
 
         Names that start with "gateway/" are reserved for the gateways' reports.
         """
+        expected_version = plain(expected_version)
+        changes = checked_changes(changes)
         pairs = list(changes.items())
         request = self._requests.make(operation_for(pairs, self._runtime.current_map()), (expected_version, pairs))
         runtime = self._opened()
@@ -675,6 +703,7 @@ class Node(NodeApi):
         remaining sessions and the maximum time until the node is empty (`status` shows both). `undrain` or a restart
         ends the drain.
         """
+        end_in_ms = plain(end_in_ms)
         ops.Number("end_in_ms", optional=True).validate(end_in_ms)
         ops.Flag("force").validate(force)
         return await self._bridge.run(self._opened().drain.run(self._requests, end_in_ms, force=force))
@@ -696,6 +725,7 @@ class Node(NodeApi):
         A gateway without a gate is never taken over automatically, because it may keep forwarding after its lease
         expires. Call this for such a gateway only when you know that its VPN has stopped.
         """
+        owner = checked_type("owner", owner, str)
         return await self._bridge.run(self._opened().takeovers.order(owner, self._requests.asked_by))
 
     async def bootstrap(self) -> ClusterMap:
@@ -720,6 +750,7 @@ class Node(NodeApi):
 
         Raises Unavailable with CHANGE_REFUSED if the change is not allowed now, or if another change came first.
         """
+        wanted = checked_map(wanted)
         runtime = self._opened()
         now = runtime.machine.cluster_map
         if self.config.is_sticky and now is not None and _from_file(wanted) != _from_file(now):
@@ -735,6 +766,7 @@ class Node(NodeApi):
         if self.config.is_sticky:
             raise InvalidArgument("strategy", "is sticky, so each node is always its own leader")
         if to is not None:
+            to = checked_type("to", to, str)
             self._requests.check_node(to)
         return await self._bridge.run(cluster_changes.transfer_leadership(self._opened().core, to))
 
@@ -744,11 +776,12 @@ class Node(NodeApi):
         With `well_for_ms`, return only the other gateways that have been healthy for that long. There may be none.
         """
         without = "" if well_for_ms is None else self.node_id
-        return self._call(lambda runtime: successors(runtime, without, well_for_ms))
+        return self._call(lambda runtime: successors(runtime, without, plain(well_for_ms)))
 
     def isolate(self, peers: set[str]) -> None:
         """Cut this node off from these peers, until you call the method again without them. For tests."""
-        self._call(lambda runtime: runtime.isolate(peers))
+        node_ids = checked_peers(peers)
+        self._call(lambda runtime: runtime.isolate(node_ids))
 
     # --- callbacks ---------------------------------------------------------------------------------------------------
     def on_fenced(self, callback: FencedCallback) -> None:

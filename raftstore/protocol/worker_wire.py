@@ -125,12 +125,19 @@ class Lines(asyncio.Protocol, ABC):
         self.received(message)
 
     def send(self, message: Message) -> None:
-        """Queue a message behind all earlier ones. Without a connection it is dropped."""
+        """Queue a message behind all earlier ones. Without a connection it is dropped.
+
+        Raises InvalidArgument, and queues nothing, if JSON cannot represent it.
+        """
         if not self.is_connected:
             return
+        try:
+            line = orjson.dumps(message, option=orjson.OPT_APPEND_NEWLINE)
+        except orjson.JSONEncodeError as problem:
+            raise InvalidArgument(_unencodable_key(message), f"cannot be sent: {problem}") from None
         if not self._unsent:
             self._loop.call_soon(self.flush)
-        self._unsent.append(orjson.dumps(message, option=orjson.OPT_APPEND_NEWLINE))
+        self._unsent.append(line)
 
     def flush(self) -> None:
         """Write the queued messages now."""
@@ -150,6 +157,15 @@ class Lines(asyncio.Protocol, ABC):
         unsent, self._unsent = self._unsent, []
         if unsent and self.is_connected:
             self.transport.write(b"".join(unsent))
+
+
+def _unencodable_key(message: Message) -> str:
+    for key, value in message.items():
+        try:
+            orjson.dumps(value)
+        except orjson.JSONEncodeError:
+            return key
+    return "line"
 
 
 def _check_length(line: bytes) -> None:

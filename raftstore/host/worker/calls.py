@@ -10,7 +10,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-from raftstore.errors import RaftstoreError, Unavailable
+from raftstore.errors import Unavailable
 from raftstore.host.handle import BaseHandle
 from raftstore.host.slots import may_queue_ms
 from raftstore.host.worker.link import NodeLink
@@ -35,7 +35,7 @@ WORKER_BIND_WAIT_MS = 6_000
 
 BINDS = ("login", "reconnect")
 
-Result = Message | BaseHandle | RaftstoreError
+Result = Message | BaseHandle | Exception
 
 
 @dataclass(eq=False, slots=True)

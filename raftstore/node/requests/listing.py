@@ -16,14 +16,15 @@ from itertools import batched, islice, takewhile
 from raftstore.audit.lines import Line
 from raftstore.audit.trail import AuditTrail
 from raftstore.core.replica import Replica
-from raftstore.errors import InvalidArgument, Unavailable
+from raftstore.errors import Unavailable
 from raftstore.ownership import SessionRecord, StateMachine, to_session
 from raftstore.ownership.events import event_as_dict
 from raftstore.ownership.records import is_lost
 from raftstore.ownership.sessions import IdOrder, Sessions
 from raftstore.ownership.sweep import as_swept
 from raftstore.ownership.transitions import standing
-from raftstore.protocol.ops import Choice
+from raftstore.protocol.ops import Choice, Number
+from raftstore.protocol.plain import plain
 from raftstore.protocol.prefixes import start_of_page
 from raftstore.system.threads import DaemonExecutor
 from raftstore.types import ListedSession, Reason, Session, SessionState, listed
@@ -73,8 +74,7 @@ class Listings:
         page, you get every session that exists throughout exactly once. A session that is created or removed in the
         meantime may be missing. Each session is read when the scan reaches it, so a page is not a consistent snapshot.
         """
-        if type(limit) is not int or not 1 <= limit <= LIST_LIMIT_MAX:
-            raise InvalidArgument("limit", f"must be an integer from 1 to {LIST_LIMIT_MAX}")
+        Number("limit", 1, LIST_LIMIT_MAX).validate(limit)
         wanted = state_of(state)
         after = start_of_page(after, prefix)
         if self._under_way >= LISTINGS_MAX:
@@ -171,7 +171,7 @@ def _if_living(machine: StateMachine, record: SessionRecord) -> ListedSession | 
 
 def state_of(state: SessionState | str | None) -> SessionState | None:
     """Parse a session state. Raises InvalidArgument if there is no such state."""
-    name = state.name if isinstance(state, SessionState) else state
+    name = state.name if isinstance(state, SessionState) else plain(state)
     STATE.validate(name)
     return None if name is None else SessionState[name]
 
