@@ -8,7 +8,6 @@ records the packet with its epoch.
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from copy import copy
 from random import Random
 from typing import Any
 
@@ -20,6 +19,7 @@ from jepsen_like.sim.machine.virtual_time import MS
 from raftstore.errors import InvalidArgument, OutcomeUnknown, RaftstoreError, Rejected, Unavailable
 from raftstore.node.node import Node
 from raftstore.protocol import ops
+from raftstore.system.unique import view_of
 from raftstore.types import Binding, OpId, Reason, Session, SessionState, Table
 
 TIMEOUTS_MS = (None, None, None, 20, 100, 400)
@@ -255,7 +255,7 @@ class SimLoad:
 
         For an `attach`, each step is recorded.
         """
-        node = copy(process.node)
+        node = view_of(process.node)
 
         async def ask(op: ops.Operation, fields: tuple[Any, ...], timeout_ms: int | None) -> Session:
             if op is ops.attach:
