@@ -8,9 +8,14 @@ from checks.record import Step
 
 FUNCTIONS = r"""
 PATH=$kept/install/bin:$PATH
+
+# pin FILE: let pip take only the versions in this file, also for builds
+pin() {
+  export PIP_CONSTRAINT=file://${1// /%20} # pip would split a path at its spaces.
+  export PIP_BUILD_CONSTRAINT=$PIP_CONSTRAINT
+}
 constraints=$source/.ci/constraints.txt
-export PIP_CONSTRAINT=file://${constraints// /%20} # pip would split a path at its spaces.
-export PIP_BUILD_CONSTRAINT=$PIP_CONSTRAINT
+pin "$constraints"
 
 # unpin: let pip take the newest versions
 unpin() {
