@@ -345,6 +345,23 @@ async def test_the_refusal_of_an_earlier_owner_does_not_end_a_call():
         assert await is_untouched(call.result(), owner)
 
 
+async def test_a_forced_end_does_not_hold_a_veto_against_the_next_owner():
+    vetoes, states = [RuntimeError("not now")], []
+
+    async def on_release(_):
+        if vetoes:
+            raise vetoes.pop()
+        states.append((await third.node.get("alice")).state)
+
+    async with servers(on_release=on_release) as (owner, caller, third):
+        await owner.login()
+        async with delayed(caller, ops.terminate, caller.node.end("alice", force=True)) as call:
+            between = await third.reconnect(counter=1)
+            states.clear()
+        assert call.result() is True and not between
+        assert states == [SessionState.ATTACHED]  # An override would have ended the session before its release.
+
+
 # --- a handle's writes ------------------------------------------------------------------------------------------------
 @both_hosts
 @pytest.mark.parametrize("op", [ops.set_value, ops.terminate], ids=["save", "logout"])
