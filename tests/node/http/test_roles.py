@@ -178,6 +178,7 @@ def test_the_description_names_the_role_of_each_request() -> None:
         ("vpn-1", {"metrics", "read", "gateway"}),
         ("operator", {"metrics", "read", "gateway", "operator"}),
     ],
+    ids=["scraper", "reader", "neighbour", "gateway", "node", "operator"],
 )
 async def test_a_certificate_may_make_exactly_the_requests_of_its_roles(
     tmp_path: Path, name: str, roles: set[str]
