@@ -10,12 +10,14 @@ Besides the events that `handles.py` and `host_rules.py` explain, the simulator 
 
     host_listed   a listing of the ids with this `prefix` has ended without an error. It began before the event with the
                   index `began`. `sessions` has the `state`, the `state_version` and `is_owner_lost` of each one.
-                  All servers have just polled their handles.
+                  All servers have just polled their handles. Its node has applied the log up to `cluster_ms`, and its
+                  state `is_corrupted` from a fault `rot` until the node gets an empty disk.
 
 Each exemption quotes the manual.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
+from math import inf
 from typing import Any
 
 from jepsen_like.checkers.handles import Handle
@@ -87,20 +89,25 @@ def _has_ended(story: SessionHistory, handle: Handle, listing: Event) -> bool:
 
 
 def _is_expiring(story: SessionHistory, handle: Handle, listing: Event) -> bool:
-    """Whether the node ends the handle by now, and only the sweep is still to come. A slow worker learns that late.
+    """Whether the TTL is over, and only the sweep is still to come. A slow worker learns that late from its node.
 
     Allowed by docs/reference/hosts.md, "How long a session lasts": "Every session ends when its TTL expires."
     """
-    if handle.ended_at_node is None or handle.ended_at_node["time"] > listing["time"] + CLOCKS_APART_NS:
+    before = [one["value"] for one in story.transitions if one["index"] < listing["index"]]
+    after = [one["value"] for one in story.transitions if one["index"] > listing["index"]]
+    if handle.ended_at_node is None or not before or not after:
         return False
-    reasons = (one["value"].get("reason") for one in story.transitions if one["index"] > listing["index"])
-    return next(reasons, None) == "TTL_EXPIRED"
+    has_ended = handle.ended_at_node["time"] <= listing["time"] + CLOCKS_APART_NS
+    is_due = before[-1].get("expires_at_ms", inf) <= listing["value"].get("cluster_ms", 0)
+    is_swept_next = after[0].get("reason") == "TTL_EXPIRED"
+    return bool(has_ended and is_due and is_swept_next)
 
 
 def _has_rotted(listing: Event, key: str, faults: Sequence[Event]) -> bool:
-    """Whether the node's copy of the session has been corrupted.
+    """Whether the node's copy of the session is corrupted.
 
     Allowed by docs/concepts/never-two.md, "Assumptions": "Memory is not corrupted, or the next comparison detects it."
     """
     rots = (fault for fault in faults if fault["value"].get("kind") == "rot" and fault["index"] < listing["index"])
-    return any(rot["value"]["detail"] == f"{key} at {listing['node']}" for rot in rots)
+    is_hit = any(rot["value"]["detail"] == f"{key} at {listing['node']}" for rot in rots)
+    return is_hit and bool(listing["value"]["is_corrupted"])

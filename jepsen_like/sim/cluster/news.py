@@ -16,13 +16,16 @@ class News:
         # Sessions whose TTL has expired. They are owed `on_fenced` once the cluster has terminated or renewed them.
         self.expired: dict[str, int] = {}
         self._bindings: dict[str, int] = {}  # the epoch of each session whose current binding has been owned
+        self._bound: set[tuple[str, int]] = set()  # each session and epoch that this node has bound
 
-    def bound(self, session_id: str) -> None:
-        """Record a new binding, which allows `owns()` to become true once without a callback."""
+    def bound(self, session_id: str, epoch: int) -> None:
+        """Record a new binding of this node, which allows `owns()` to become true once without a callback."""
+        self._bound.add((session_id, epoch))
         self._bindings.pop(session_id, None)
 
     def turned_true(self, session_id: str, epoch: int, now: int) -> None:
         """Record that `owns()` became true. A new binding gets no `on_fenced`, which would make the program drop it."""
+        self._bound.add((session_id, epoch))
         has_expired = self.expired.pop(session_id, None) is not None
         if self._bindings.get(session_id) == epoch:
             self._unassigned.setdefault((session_id, epoch), now)
@@ -46,10 +49,11 @@ class News:
     def fenced(self, session_id: str, epoch: int) -> None:
         """Record that the program received `on_fenced`.
 
-        It names the last epoch, which a binding may have raised before the node noticed the loss. So it reports the
-        newest loss up to that epoch, and no earlier one.
+        It names the last epoch, which a binding may have raised before the node noticed the loss. So an epoch that
+        this node has bound reports the newest loss up to it, and no earlier one. Any other epoch reports only itself.
         """
-        if losses := [one for one in self._unfenced if one[0] == session_id and one[1] <= epoch]:
+        lowest = 0 if (session_id, epoch) in self._bound else epoch
+        if losses := [one for one in self._unfenced if one[0] == session_id and lowest <= one[1] <= epoch]:
             del self._unfenced[max(losses)]
 
     def assigned(self, session_id: str, epoch: int) -> None:

@@ -117,7 +117,7 @@ class StopWatch:
         drain = self._begin(f"the drain of {process.name}", process, self._servers_at(process))
         progress = await run(*arguments, **options)
         if self._is_undisturbed(drain):
-            drain.live = [watched for watched in drain.live if _is_due_after_drain(watched, progress)]
+            drain.live = _due_after_drain(drain.live, progress)
             self._check_releases(drain)
             self._check_values(drain)
             self._check_renewals(drain)
@@ -252,26 +252,27 @@ class StopWatch:
         return not _has_expired(departure.process, session_id)
 
     def _has_rotted(self, process: Process, session_id: str) -> bool:
-        """Whether the node's copy of the session was corrupted.
+        """Whether the node's copy of the session is corrupted. An empty disk ends that.
 
         Allowed by docs/concepts/never-two.md, "Assumptions": "Memory is not corrupted, or the next comparison detects
         it."
         """
         faults = (event["value"] for event in self._events("fault"))
         place = f"{session_id} at {process.node_id}"
-        return any(fault["kind"] == "rot" and fault["detail"] == place for fault in faults)
+        is_hit = any(fault["kind"] == "rot" and fault["detail"] == place for fault in faults)
+        return is_hit and process.machine.disk.is_wrong
 
 
-def _is_due_after_drain(watched: Watched, progress: DrainProgress) -> bool:
-    """Whether the handle's release must be over. One that has ended for another reason may still be releasing.
+def _due_after_drain(handles: Sequence[Watched], progress: DrainProgress) -> list[Watched]:
+    """Return the handles whose release must be over. One that has ended for another reason may still be releasing.
 
     A drain that is undone, or runs out of targets, leaves handles live and counts them.
 
     Allowed by `Node.drain`: "Returns how many moved and failed."
     """
-    if watched.is_live:
-        return not progress["failed"]
-    return bool(watched.releases) and watched.releases[-1]["outcome"] is not None
+    live = [one for one in handles if one.is_live]
+    released = [one for one in handles if not one.is_live and one.releases and one.releases[-1]["outcome"] is not None]
+    return released if len(live) <= progress["failed"] else released + live
 
 
 def _is_save(transition: dict[str, Any], saved: set[str]) -> bool:

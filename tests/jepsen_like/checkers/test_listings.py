@@ -11,8 +11,8 @@ def event(ms, f, **value):
     return at(ms, "info", f, key="s", node="n1", value={"cluster": "c"} | value)
 
 
-def transition(ms, name, to_state="ATTACHED"):
-    return event(ms, "transition", state_version=ms, event=name, to_state=to_state)
+def transition(ms, name, to_state="ATTACHED", expires_at_ms=3_600_000):
+    return event(ms, "transition", state_version=ms, event=name, to_state=to_state, expires_at_ms=expires_at_ms)
 
 
 def expiry(ms):
@@ -29,7 +29,7 @@ def handle(ms, until=None):
 def verdict(events, shown, **asked):
     """Judge a listing that runs from 10 ms to 30 ms, of a session that was created at 1 ms."""
     sessions = {} if shown is None else {"s": {"state": "ATTACHED", "state_version": 1, "is_owner_lost": False} | shown}
-    listed = event(30, "host_listed", **{"prefix": "", "sessions": sessions} | asked)
+    listed = event(30, "host_listed", **{"prefix": "", "sessions": sessions, "cluster_ms": 30} | asked)
     history = linked(transition(1, "SessionCreated"), event(10, "begins"), listed, *events)
     began = next(one["index"] for one in history if one["f"] == "begins")
     next(one for one in history if one["f"] == "host_listed")["value"]["began"] = began
@@ -45,6 +45,7 @@ def verdict(events, shown, **asked):
         ([*handle(2), transition(40, "Terminated", "TERMINATED")], None, MISSING),
         ([*handle(2), expiry(40)], None, MISSING),
         ([*handle(2), event(20, "host_ended", made=2), transition(35, "Renewed"), expiry(40)], None, MISSING),
+        ([*handle(2), event(20, "host_ended", made=2), expiry(3_600_000)], None, MISSING),
         (list(handle(2, 40)), {"is_owner_lost": True}, NOT_LOST),
     ],
 )
@@ -59,7 +60,7 @@ def test_a_wrong_listing_is_convicted(events, shown, kind):
         (list(handle(20)), None),
         (list(handle(2, 20)), {"is_owner_lost": True}),
         ([*handle(2), transition(20, "Terminated", "TERMINATED")], None),
-        ([*handle(2), event(20, "host_ended", made=2), expiry(40)], None),
+        ([*handle(2), transition(3, "Renewed", expires_at_ms=20), event(20, "host_ended", made=2), expiry(40)], None),
     ],
 )
 def test_a_change_during_the_call_may_show_or_not(events, shown):

@@ -17,7 +17,7 @@ def event(ms, f, node, **value):
 def reconnect(binding, node, outcome, *, read=1, counter=None, token=None, reason=None, incarnation=1):
     proof = {"counter": counter, "token": token}
     result = {"outcome": outcome, "reason": reason, "until": 5_000 * MS}
-    seen = {"read": read, "first_read": read, "incarnation": incarnation, "has_snapshots": False}
+    seen = {"read": read, "first_read": read, "incarnation": incarnation}
     return event(5, "host_reconnect", node, binding=binding, asked=[["n1", DEADLINE, 1]], **seen, **proof, **result)
 
 
