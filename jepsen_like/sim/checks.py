@@ -49,7 +49,10 @@ CHECKS: dict[str, str] = {
     "node_failed": "A node's own checks stop it.",
     "not_fetched": "A gateway leaves a client elsewhere, although it knows that the packets arrive here.",
     "old_read": "A thread of a previous leader reads stale data.",
-    "open_release": "A node binds a session that another one may be taking, leaves meanwhile, or waits for ever.",
+    "open_release": (
+        "A node binds a session that another one may be taking, or leaves meanwhile. A release stays open although "
+        "there are no faults, or after they have ended."
+    ),
     "overload": "A healthy worker loses its deadline to load alone, or arrivals do not settle.",
     "pace": "Cluster time passes faster than real time.",
     "probe": "A gateway whose probe fails reports itself as healthy, or turns away clients that it hears.",

@@ -1,8 +1,9 @@
 """The end of a run: all faults are healed, and the cluster must serve and converge within a bounded virtual time.
 
 In some runs a minority stays broken at first, because a majority must be able to serve whatever the other nodes do.
-After an upgrade, the protocol level must rise. Next, the leader is killed once more while operations are in flight to
-it. Finally, the last checks inspect every replica, and the final state of each node is recorded in the history.
+After an upgrade, the protocol level must rise, and each release that is still open must close. Next, the leader is
+killed once more while operations are in flight to it. Finally, the last checks inspect every replica, and the final
+state of each node is recorded in the history.
 
 The newest map defines the cluster. Removed nodes come back with their existing disks. They must not become leader, own
 anything or disrupt the others. If the cluster was restored, members that still have their old disks get empty ones.
@@ -145,7 +146,8 @@ class Ending:
             if not self._converges():
                 return
             self._minority.repair()
-        if self._converges() and self._level_rises() and self._hand_over() and self._are_clients_served():
+        has_recovered = self._converges() and self._level_rises() and self._releases_close()
+        if has_recovered and self._hand_over() and self._are_clients_served() and self._releases_close():
             self._finals()
 
     def _recover_if_most_are_wrong(self) -> None:
@@ -269,6 +271,23 @@ class Ending:
 
         if not self._comes_right(behind, bound_ms):
             world.violation("level", f"all members support level {level}, but {behind()} lack it after {bound_ms} ms")
+        return not world.violations
+
+    def _releases_close(self) -> bool:
+        """Whether each release that is open now closes in time, although nothing restarts its node."""
+        world, bound_ms = self.world, self._recovery_bound_ms()
+
+        def open_now() -> set[str]:
+            return {f"{one} at {process.name}" for process in self._working() for one in process.offers.unclosed()}
+
+        unclosed = open_now()
+
+        def still_open() -> list[str]:
+            unclosed.intersection_update(open_now())
+            return sorted(unclosed)
+
+        if not self._comes_right(still_open, bound_ms):
+            world.violation("open_release", f"still being released {bound_ms} ms after the faults: {sorted(unclosed)}")
         return not world.violations
 
     def _hand_over(self) -> bool:

@@ -1,7 +1,9 @@
 """Watches the sessions that a process has released for other nodes, and records each such offer.
 
 An offer is open for as long as the process's replica shows its version. That is tracked here, and not read from the
-node's own table. The history gets this event, which also names the `cluster` and the owner's `incarnation`:
+node's own table. Faults may keep a release open for any time, so `../ending.py` requires that it closes after them.
+
+The history gets this event, which also names the `cluster` and the owner's `incarnation`:
 
     offered   an owner responds that other nodes may take this `state_version`. It has told its program that the
               session ends if the offer `is_for_end`.
@@ -29,6 +31,14 @@ class Offers:
         self._join, releases.join = releases.join, self._count_join
         if not IS_COMPILED:  # A compiled core cannot be patched.
             self._submit, core.submit = core.submit, self._check_proposal
+
+    def unclosed(self) -> set[str]:
+        """Return the sessions that are offered, or that the node's own tables say it is releasing or giving up.
+
+        Other checks excuse a session for as long as those tables list it.
+        """
+        runtime = self._process.runtime
+        return {*filter(self._is_open, self._versions), *runtime.open_releases._open, *runtime.owned.giving_up()}
 
     def _record_offer(self, release: OpenRelease, version: int) -> None:
         self._offer(release, version)

@@ -37,6 +37,7 @@ from jepsen_like.sim.mutants.members import MEMBER_MUTANTS
 from jepsen_like.sim.mutants.modes import MODE_MUTANTS, MODE_OF
 from jepsen_like.sim.mutants.next_attempts import NEXT_ATTEMPT_MUTANTS
 from jepsen_like.sim.mutants.node import NODE_MUTANTS
+from jepsen_like.sim.mutants.open_releases import OPEN_RELEASE_MUTANTS
 from jepsen_like.sim.mutants.ownership import OWNERSHIP_MUTANTS
 from jepsen_like.sim.mutants.promises import PROMISE_MUTANTS
 from jepsen_like.sim.mutants.raft import RAFT_MUTANTS
@@ -55,7 +56,7 @@ SUBJECTS: dict[str, dict[str, Defect]] = {
     "The ownership machine": OWNERSHIP_MUTANTS,
     "The rules of `attach`": ATTACH_MUTANTS,
     "`SessionHost`": HOST_MUTANTS | CLAIM_MUTANTS | END_MUTANTS,
-    "Hand-overs": HAND_OVER_MUTANTS,
+    "Hand-overs": HAND_OVER_MUTANTS | OPEN_RELEASE_MUTANTS,
     "A call's next attempt": NEXT_ATTEMPT_MUTANTS,
     "How long a session lasts": LIFETIME_MUTANTS,
     "Handles beside `promise`": PROMISE_MUTANTS,

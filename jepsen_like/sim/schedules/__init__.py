@@ -16,6 +16,7 @@ from jepsen_like.sim.schedules.losses import LOSS_SCHEDULES
 from jepsen_like.sim.schedules.members import MEMBER_SCHEDULES
 from jepsen_like.sim.schedules.next_attempts import NEXT_ATTEMPT_SCHEDULES
 from jepsen_like.sim.schedules.nodes import NODE_SCHEDULES
+from jepsen_like.sim.schedules.open_releases import OPEN_RELEASE_SCHEDULES
 from jepsen_like.sim.schedules.ownership import OWNERSHIP_SCHEDULES
 from jepsen_like.sim.schedules.pauses import PAUSE_SCHEDULES
 from jepsen_like.sim.schedules.programs import PROGRAM_SCHEDULES
@@ -40,6 +41,7 @@ SCHEDULES: dict[str, Schedule] = {
     **MEMBER_SCHEDULES,
     **NEXT_ATTEMPT_SCHEDULES,
     **NODE_SCHEDULES,
+    **OPEN_RELEASE_SCHEDULES,
     **OWNERSHIP_SCHEDULES,
     **PAUSE_SCHEDULES,
     **PROGRAM_SCHEDULES,
