@@ -243,6 +243,8 @@ class Account:
         for client, witness in list(self._running):
             if witness == ENDPOINTS and client not in clients:
                 del self._running[client, witness]
+        # Allowed by docs/concepts/never-two.md, "Assumptions": "Operators meet the conditions that no program can
+        # check: before a takeover from a gateway without a gate, and before a restore."
         for client in clients - self._excused:
             self._see(client, ENDPOINTS, asked_ns, answered_ns)
         for client in self._released_ns.keys() - clients:

@@ -264,13 +264,11 @@ class Server(ABC):
         self.last_values.pop(handle, None)
         if not is_late:
             self.failed_releases.discard(handle.session_id)
-        if last_value is None:
-            return None
         # Allowed by `SessionHost.__init__`: "If the callback raises or takes longer than three seconds, the session
         # stays here, and `raftstore status` names it."
-        if not is_late:
+        if last_value is not None and not is_late:
             self.last_values[handle] = self._world.scheduler.now
-        return last_value.encode()
+        return None if last_value is None else last_value.encode()
 
     @property
     def _lock_s(self) -> float:

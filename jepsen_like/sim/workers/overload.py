@@ -33,10 +33,7 @@ BYSTANDERS = 6  # how many clients go to other workers
 POLL_NS = 250 * MS
 BEYOND_DEADLINE_MS = 500  # A pause is this much longer than the longest deadline.
 SETTLE_MAX_NS = 40_000 * MS  # more than twice the time that the dearest callbacks of all clients take
-# For each session and wave. A failed release or a refused call causes another one.
-# Allowed by `SessionHost.__init__`: "It receives a new handle, with the client's last binding, for each session that is
-# moved here, is taken over, or is still here after an outage, a restart or a failed move."
-ARRIVALS_MAX = 3
+ARRIVALS_MAX = 3  # for each session and wave
 
 
 def _costing[**P, T](loop: SimLoop, cost_ms: int, step: Callable[P, T]) -> Callable[P, T]:
@@ -177,7 +174,11 @@ class OverloadLoad(WorkerLoad):
                 self.arrive(self._rng.choice(workers), client, "login", Random(self._rng.random()))
 
     def _settle(self, missing: Callable[[], int]) -> Iterator[None]:
-        """Wait until no client is missing."""
+        """Wait until no client is missing. A failed release or a refused call makes its session arrive again.
+
+        Allowed by `SessionHost.__init__`: "It receives a new handle, with the client's last binding, for each session
+        that is moved here, is taken over, or is still here after an outage, a restart or a failed move."
+        """
         began, before = self.world.scheduler.now, self._arrivals()
         while count := missing():
             for session_id, times in (self._arrivals() - before).most_common(1):

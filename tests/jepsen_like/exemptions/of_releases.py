@@ -1,0 +1,246 @@
+"""The borders of the checks of stops, drains and open releases, and of the record that a last value is due."""
+
+from jepsen_like.sim.cluster.offers import Offers
+from jepsen_like.sim.hosts import stop_watch
+from jepsen_like.sim.hosts.health import HostWatch
+from jepsen_like.sim.hosts.program import Server, Watched
+from jepsen_like.sim.hosts.stop_watch import Departure, StopWatch
+from jepsen_like.sim.machine.virtual_time import MS
+from raftstore.protocol import ops
+from tests.jepsen_like.exemptions.border import Border, case
+from tests.jepsen_like.exemptions.events import event, handle, of_handle, rot, stored, transition
+from tests.jepsen_like.exemptions.fakes import (
+    DEADLINE_MS,
+    LEASE_MS,
+    NOW,
+    NOW_MS,
+    Fake,
+    FakeServer,
+    FakeWorld,
+    finish,
+    health_of,
+    process_in,
+    returning,
+)
+
+CRASHES = "The process crashes"
+TOO_SLOW = "takes longer than three seconds"
+
+
+def serve(server, connection=None):
+    """Give the server a live handle of "s"."""
+    served = Fake(session_id="s", reason=None)
+    server._all[served] = watched = Watched(served, "first", connection or server.process, is_live=True)
+    return watched
+
+
+# --- stops and drains -------------------------------------------------------------------------------------------------
+@case
+def stopped(
+    *history,
+    takes_ms=1,
+    is_late=False,
+    reports_success=False,
+    connection=None,
+    troubled_until=0,
+    lock_ms=0,
+    is_corrupted=False,
+    **health,
+):
+    """The node stops now. Its only handle returns a last value, which is not saved unless the history says so."""
+    host = Fake(release_lock_ms=lock_ms, release_queries=1)
+    world = FakeWorld(handle(), of_handle(NOW_MS, "handle_turned"), *history, drift_ppm=0, host=host)
+    process = process_in(world, **health)
+    process.machine.disk.is_wrong = is_corrupted
+    server = FakeServer(process)
+    server.troubled_until = troubled_until
+    watched = serve(server, connection)
+    watch = StopWatch(world, health_of(process), returning([server]))
+    if reports_success:
+        watch._successes.add(process.life)
+
+    async def give_up_all():
+        world.advance_to(NOW + takes_ms * MS)
+        watched.releases.append({"outcome": "ok", "until": world.scheduler.now, "value": "last", "is_late": is_late})
+
+    finish(watch._stop_node(process, give_up_all))
+    return world.violations
+
+
+def summarized(*history, **options):
+    """Without a majority, only the summary of a stop is judged."""
+    return stopped(*history, reports_success=True, has_majority=False, **options)
+
+
+@case
+def drained(*, live, failed):
+    process = process_in(FakeWorld(host=Fake(release_lock_ms=0)))
+    server = FakeServer(process)
+    for _ in range(live):
+        serve(server)
+
+    async def run():
+        return {"failed": failed}
+
+    finish(StopWatch(process.world, health_of(process), returning([server]))._drain(process, run))
+    return process.world.violations
+
+
+NOTICED_SINCE = NOW - DEADLINE_MS * MS
+SAVED = stored(NOW_MS + 1, "last")
+
+STOPS = [
+    Border(
+        Departure.returned_values,
+        'not release["is_late"]',
+        quoting=TOO_SLOW,
+        inside=summarized(is_late=True),
+        outside=[summarized()],
+    ),
+    Border(
+        StopWatch._stop_node,
+        "watched.connection is process or self._has_reached_node(value)",
+        quoting=CRASHES,
+        inside=summarized(event(NOW_MS, "host_answer", key=None, value="other"), connection="a socket"),
+        outside=[summarized(event(NOW_MS, "host_answer", key=None, value="last"), connection="a socket"), summarized()],
+    ),
+    Border(
+        StopWatch._is_undisturbed,
+        "self._nodes.has_had_majority_since(departure.process, since)",
+        quoting="While a majority lives",
+        inside=stopped(has_majority=False),
+        outside=[stopped(is_stopping=True), stopped(paused_until=NOTICED_SINCE - 1)],
+    ),
+    Border(
+        StopWatch._is_undisturbed,
+        "server.is_untroubled_since(since)",
+        quoting=CRASHES,
+        inside=stopped(troubled_until=NOTICED_SINCE),
+        outside=[stopped(troubled_until=NOTICED_SINCE - 1)],
+    ),
+    Border(
+        StopWatch._has_reached_limit,
+        "took_ms * (1 + self._world.plan.drift_ppm / 1e6) >= STOP_LIMIT_MS",
+        quoting="The limit of a stop is 25 s",
+        inside=stopped(takes_ms=25_000),
+        outside=[stopped(takes_ms=24_999)],
+    ),
+    Border(
+        StopWatch._check_wait,
+        "own_ms <= PROBE_MS / host.release_queries",
+        extremes=("own_ms < 10**9", "own_ms < 0"),
+        quoting="longer than half a second",
+        inside=stopped(SAVED, takes_ms=4_000, lock_ms=501),
+        outside=[stopped(SAVED, takes_ms=3_501, lock_ms=500)],
+    ),
+    Border(
+        StopWatch._is_lost,
+        'transition["event"] not in ("Renewed", "Detached") and not _is_save(transition, saved)',
+        quoting="binding or value changes first",
+        inside=stopped(stored(5, "a")),
+        outside=[
+            stopped(of_handle(4, "host_save", value="a"), stored(5, "a")),
+            stopped(transition(5, 2, "Renewed", "renew")),
+            stopped(transition(5, 2, "Detached", "detach")),
+        ],
+    ),
+    Border(
+        StopWatch._has_rotted,
+        "is_hit and process.machine.disk.is_wrong",
+        quoting="Memory is not corrupted",
+        inside=stopped(rot(5), is_corrupted=True),
+        outside=[
+            stopped(rot(5)),
+            stopped(rot(5, "s at n2"), is_corrupted=True),
+            stopped(rot(5, "other at n1"), is_corrupted=True),
+        ],
+    ),
+    Border(
+        stop_watch._due_after_drain,
+        'len(live) <= progress["failed"]',
+        quoting="how many moved and failed",
+        inside=drained(live=2, failed=2),
+        outside=[drained(live=2, failed=1), drained(live=1, failed=0)],
+    ),
+]
+
+# --- when a last value is due -----------------------------------------------------------------------------------------
+TIMEOUT_NS = (DEADLINE_MS + 2 * LEASE_MS) * MS
+
+
+@case
+def due(*, takes_ms=1, troubled_ns_ago=NOW, connection=None, offered=()):
+    """A release returns a last value. It counts as convicted if the history then says that the value is due."""
+    world = FakeWorld(host=Fake(costs=None, release_lock_ms=0, slow_releases=0))
+    process = process_in(world)
+    process.runtime.open_releases = Fake(is_offered=offered.__contains__)
+    server = FakeServer(process)
+    server._rng = Fake(random=returning(0.5), choice=min)
+
+    async def work(takes_s):
+        world.advance_to(NOW + takes_ms * MS)
+
+    server._work = work
+    finish(server._release(serve(server, connection).handle))
+    world.advance_to(world.scheduler.now + TIMEOUT_NS + 1)
+    server.troubled_until = world.scheduler.now - troubled_ns_ago
+    health_of(process, [server])._poll()
+    return "host_due" in server.events
+
+
+LAST_VALUES = [
+    Border(
+        Server._release,
+        "last_value is not None and not is_late",
+        quoting=TOO_SLOW,
+        inside=due(takes_ms=3_000),
+        outside=[due(takes_ms=2_999)],
+    ),
+    Border(
+        Server.note_due,
+        "self._all[handle].connection is self.connection",
+        quoting=CRASHES,
+        inside=due(connection="an earlier one"),
+        outside=[due()],
+    ),
+    Border(
+        Server.note_due,
+        "self.process.runtime.open_releases.is_offered(handle.session_id)",
+        quoting="the owner holds it back",
+        inside=due(offered={"s"}),
+        outside=[due(offered={"other"})],
+    ),
+    Border(
+        HostWatch._poll,
+        "server.troubled_until < since",
+        quoting=(CRASHES, "A worker misses its deadline"),
+        inside=due(troubled_ns_ago=TIMEOUT_NS),
+        outside=[due(troubled_ns_ago=TIMEOUT_NS + 1)],
+    ),
+]
+
+
+# --- open releases ----------------------------------------------------------------------------------------------------
+@case
+def left_during_an_offer(*, faults=()):
+    world = FakeWorld(faults=faults)
+    process = process_in(world)
+    process.core.submit = returning(None)
+    process.runtime.open_releases = Fake(offer=None, join=None)
+    offers = Offers(process)
+    offers._submit = returning(None)
+    offers._versions["s"] = 1
+    offers._check_proposal(Fake(request=Fake(op=ops.leave, binds=False)))
+    return world.violations
+
+
+OPEN_RELEASES = [
+    Border(
+        Offers._is_undisturbed.fget,
+        "not self._world.plan.faults and not self._world.is_ending",
+        inside=left_during_an_offer(faults=("partition",)),
+        outside=[left_during_an_offer()],
+    ),
+]
+
+BORDERS = [*STOPS, *LAST_VALUES, *OPEN_RELEASES]
