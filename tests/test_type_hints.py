@@ -11,8 +11,6 @@ from typing import get_type_hints
 
 import pytest
 
-from tests.test_public_names import PUBLIC_NAMES
-
 pytestmark = pytest.mark.slow  # It imports nearly everything.
 
 ROOT = Path(__file__).parents[1]
@@ -20,10 +18,11 @@ REFERENCE = "".join(page.read_text() for page in ROOT.glob("docs/reference/*.md"
 
 
 def public_names():
-    """The names that the API reference prints, and those that a public module exports."""
+    """The names that the API reference prints, and those that their modules export."""
     names = set(re.findall(r"\.\. auto(?:class|exception|function):: ([\w.]+)", REFERENCE))
-    for module in (*PUBLIC_NAMES, *re.findall(r"\.\. automodule:: ([\w.]+)", REFERENCE)):
-        names |= {f"{module}.{name}" for name in pkgutil.resolve_name(module).__all__}
+    modules = {name.rpartition(".")[0] for name in names} | set(re.findall(r"\.\. automodule:: ([\w.]+)", REFERENCE))
+    for module in modules:
+        names |= {f"{module}.{name}" for name in getattr(pkgutil.resolve_name(module), "__all__", ())}
     return names
 
 
