@@ -36,6 +36,7 @@ sys.platform = "darwin"
 WITHOUT_GIL = "import sys; sys._is_gil_enabled = lambda: False; "
 COMMAND = "from raftstore.__main__ import run; run()"
 NODE = "from raftstore import ClusterConfig, Node; Node(ClusterConfig.load('cluster.conf'), 'vpn-1')"
+WORKER = "from raftstore import WorkerHost; WorkerHost('none.sock')"
 F_FULLFSYNC = 51
 
 
@@ -102,8 +103,9 @@ def test_a_node_refuses_msgpack_in_pure_python(cluster):
     assert "C extension of msgpack" in last_line and "MSGPACK_PUREPYTHON" in last_line
 
 
-def test_a_node_refuses_to_run_without_the_gil(cluster):
-    last_line = python(WITHOUT_GIL + NODE, cwd=cluster).stderr.splitlines()[-1]
+@pytest.mark.parametrize("program", [NODE, WORKER], ids=["node", "worker"])
+def test_nothing_serves_without_the_gil(cluster, program):
+    last_line = python(WITHOUT_GIL + program, cwd=cluster).stderr.splitlines()[-1]
     assert "needs the GIL" in last_line and "PYTHON_GIL=1" in last_line
 
 
