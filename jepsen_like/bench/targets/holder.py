@@ -32,8 +32,7 @@ class Holder:
         if "endpoint" in given:
             self._server = self._host = WorkerHost(given["endpoint"], **options)
         else:
-            # The last release runs this too (`--beside`), and opens its API only on request.
-            self._server = LocalNode(ClusterConfig.load(given["config"]), given["node"], api=True)
+            self._server = LocalNode(ClusterConfig.load(given["config"]), given["node"])
             self._host = SessionHost(self._server, on_release=lambda _handle: None, release_veto=True, **options)
 
     async def open(self) -> None:

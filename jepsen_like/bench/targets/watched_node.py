@@ -24,8 +24,7 @@ class WatchedNode:
     """The node runs on the main thread's loop."""
 
     def __init__(self, given: Mapping[str, Any]) -> None:
-        # The last release runs this too (`--beside`), and opens its API only on request.
-        self._node = LocalNode(ClusterConfig.load(given["config"]), given["node"], own_thread=False, api=True)
+        self._node = LocalNode(ClusterConfig.load(given["config"]), given["node"], own_thread=False)
 
     async def open(self) -> None:
         configure_logging(self._node.node_id, "info", "text")
