@@ -9,7 +9,7 @@ import tomllib
 from typing import NamedTuple
 
 from raftstore.local import temporary_directory
-from raftstore.members import HOLD_VARIABLE
+from raftstore.members import HOLD_VARIABLE, WITNESS
 from raftstore.testing.child import ChildProcess
 from raftstore.testing.processes import ProcessCluster
 from raftstore.wireguard.clients.keys import new_key
@@ -82,6 +82,7 @@ class Cluster(ProcessCluster):
             self.config.write_text(self.config.read_text() + SETTINGS)
         self.is_sticky = written["strategy"] == "sticky"
         self.ids = [node["id"] for node in written["node"]]
+        self.owners = [node["id"] for node in written["node"] if node.get("role") != WITNESS]
         super().__init__(self.ids, self.directory)
         self.api = {node_id: Api(node_id, f"{self.directory}/run/{node_id}.sock") for node_id in self.ids}
 
@@ -139,11 +140,15 @@ class Cluster(ProcessCluster):
     def begin(self, tree, hold=None):
         """Start all nodes of a new cluster, and wait until they are ready."""
         self.start(tree, *self.ids, hold=hold)
+        self.bootstrap()
+
+    def bootstrap(self):
+        """Bootstrap a new cluster whose nodes have been started, and wait until they are ready."""
         self.wait_for("/livez", *self.ids)
         if not self.is_sticky:
             answer = self.api[self.ids[0]].decided("POST", "/v1/bootstrap", {})
             assert answer.status in (200, 404), f"the bootstrap fails: {answer.text}"  # A release may need none.
-        self.wait_ready(*self.ids)
+        self.wait_ready(*self.owners)
 
     def stop(self, *node_ids):
         """Shut these nodes down gracefully."""
@@ -186,7 +191,12 @@ class Cluster(ProcessCluster):
         return "\n".join(json.loads(tree.raftstore("status", "-o", "json", cwd=self.directory).stdout)["notes"])
 
     def make_leader(self, node_id):
-        """Transfer the leadership to this node."""
+        """Transfer the leadership to this node, and wait until all nodes are ready."""
+        self.transfer_leadership(node_id)
+        self.wait_ready(*self.ids)
+
+    def transfer_leadership(self, node_id):
+        """Return when this node leads."""
 
         def leads():
             self.check_running(node_id)
@@ -196,7 +206,6 @@ class Cluster(ProcessCluster):
             return leader == node_id
 
         until(leads, f"{node_id} leads")
-        self.wait_ready(*self.ids)
 
 
 @contextlib.contextmanager

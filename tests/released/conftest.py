@@ -17,6 +17,7 @@ Against **the last release,** they also check:
   both releases during an upgrade lose no value, and keep their deadlines.
 - **Roaming.** Clients move both ways between new and released nodes, under a leader of either version. A replay evicts
   nobody.
+- **A forgotten hold.** Its nodes keep serving beside an upgraded one while a member is held at level 4.
 
 **The next release** is a copy of this checkout with a later level, format or field.
 """

@@ -2,6 +2,7 @@
 
 import contextlib
 import re
+from urllib.parse import quote
 
 import pytest
 
@@ -43,3 +44,9 @@ def gateways(released, network, *init_arguments):
             make_device(host)
             cluster.enter[node_id] = host.enter
         yield cluster
+
+
+def attached_at(cluster, session_id):
+    """Return the owner of a session, or None while it is not bound."""
+    session = cluster.api["vpn-1"].call("GET", f"/v1/sessions/{quote(session_id, safe='')}").body.get("session")
+    return session["owner"] if session and session["state"] == "ATTACHED" else None

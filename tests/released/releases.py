@@ -10,6 +10,7 @@ class Release(NamedTuple):
     needs_upgrade: bool = False  # `raftstore upgrade` converts its data.
     has_new_data_format: bool = True  # Apart from that, it writes and closes its log like the previous release.
     has_workers: bool = False  # It speaks raftstore-worker/1.
+    keeps_last_values: bool = False  # A node that stops without a majority writes the file `last_values`.
 
 
 FORMAT_1 = Release("07bbe2d", needs_upgrade=True)
@@ -25,9 +26,12 @@ RELEASES = [
     Release("4fed2fd", has_new_data_format=False, has_workers=True),
     Release("4dc3fff", has_new_data_format=False, has_workers=True),
     Release("4b72f5cb", has_new_data_format=False, has_workers=True),
+    Release("8317d6f3", has_workers=True, keeps_last_values=True),  # Its snapshots and audit files have version 6.
 ]
+LAST_TO_SERVE_AT_LEVEL_4 = next(release for release in RELEASES if release.commit == "8317d6f3")  # if it is held
 LAST_RELEASE = RELEASES[-1]  # Only stored data is tested against the earlier ones.
 WITH_WORKERS = [release for release in RELEASES if release.has_workers]
+WITH_LAST_VALUES = [release for release in RELEASES if release.keeps_last_values]
 
 # Each release, and whether its nodes are killed. A graceful shutdown, which also leaves a backup, is tested once for
 # each data format, and for the last release.

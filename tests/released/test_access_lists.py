@@ -1,62 +1,56 @@
-"""The last release's gateways and commands never serve or rewrite a restricted client without its list."""
+"""The gateways of each release enforce the access list that the commands of the other one have set."""
 
-import asyncio
+import contextlib
+import socket
 
-from raftstore.manage.cluster import Cluster
-from raftstore.manage.wireguard.clients import change_table
+from raftstore.testing.devices import make_device
 from raftstore.testing.network import INSIDE
-from raftstore.wireguard.clients.entry import CLIENTS, all_clients_in
 from tests.released.api import until
-from tests.released.gateway_cluster import gateways
+from tests.released.gateway_cluster import attached_at, gateways
 from tests.released.trees import PRESENT
-from tests.wireguard.rig import sh
 
-ALLOW = (f"{INSIDE[0]}:443/tcp",)
-COMMANDS = [
-    ["set", "guest", "--keepalive", "25"],
-    ["set", "guest", "--new-key"],
-    ["add", "guest"],
-    ["rotate-key", "--yes"],
-    ["disable", "guest"],
-    ["enable", "guest"],
-]
+GUEST = "guest"
+PORTS = FIRST, SECOND = 443, 8443
+CONNECT_WAIT_S = 1
+REPLACED = "vpn-2"
 
 
-async def edit_clients(cluster, edit=lambda _: {}):
-    """Change the table directly, and return its clients."""
-    async with Cluster(cluster.config).connect() as client:
-        await change_table(client, edit)
-        return all_clients_in((await client.read_table()).entries)
+def reached_ports(network):
+    def connects(port):
+        try:
+            network.near.inside(lambda: socket.create_connection((INSIDE[0], port), CONNECT_WAIT_S)).close()
+        except OSError:
+            return False
+        return True
+
+    return set(filter(connects, PORTS))
 
 
-def restrict_guest(entries):
-    return {CLIENTS + "guest": all_clients_in(entries)["guest"]._replace(allow=ALLOW).pack()}
+def check_enforced(cluster, network, tree, port):
+    """Move the guest to the replaced gateway, and check that it reaches this port and not the other one."""
+    cluster.wait_ready(*cluster.ids)
+    until(lambda: reached_ports(network) and attached_at(cluster, GUEST), "a gateway serves the guest")
+    if attached_at(cluster, GUEST) != REPLACED:
+        cluster.run(tree, "wireguard", "move", GUEST, "--to", REPLACED)
+    assert until(lambda: reached_ports(network), "the guest reaches a port") == {port}
+    assert attached_at(cluster, GUEST) == REPLACED
 
 
-def test_a_restricted_client_is_cut_off_rather_than_freed(last_release, network):
-    def is_served(entry):
-        return any(entry.key in sh(host, "wg show wg0 peers") for host in network.gateways)
-
-    def is_refused(name):
-        return any("problem" in api.status()["clients"].get(name, {}) for api in cluster.api.values())
-
-    with gateways(last_release, network) as cluster:
+def test_an_access_list_holds_through_an_upgrade_and_a_rollback(last_release, network):
+    with gateways(last_release, network) as cluster, contextlib.ExitStack() as servers:
+        for port in PORTS:
+            servers.enter_context(network.inside.inside(lambda port=port: socket.create_server((INSIDE[0], port))))
         cluster.begin(last_release)
-        for name in ("guest", "staff"):
-            cluster.run(last_release, "wireguard", "add", name)
-        refusal = PRESENT.raftstore("wireguard", "set", "guest", "--allow", *ALLOW, cwd=cluster.directory)
-        assert refusal.returncode != 0 and "level" in refusal.stderr
-        before = asyncio.run(edit_clients(cluster))
-        until(lambda: all(map(is_served, before.values())), "both clients are served")
+        text = cluster.run(last_release, "wireguard", "add", GUEST, "--allow", f"{INSIDE[0]}:{FIRST}/tcp")
+        make_device(network.near).connect(text)
 
-        guest = asyncio.run(edit_clients(cluster, restrict_guest))["guest"]
-        until(lambda: is_refused("guest"), "a gateway refuses the guest")
-        assert not is_served(guest) and is_served(before["staff"])
+        cluster.stop(REPLACED)
+        cluster.start(PRESENT, REPLACED)
+        cluster.run(PRESENT, "wireguard", "set", GUEST, "--keepalive", 25)  # It rewrites the entry.
+        check_enforced(cluster, network, PRESENT, FIRST)
 
-        exported = cluster.run(last_release, "wireguard", "export")
-        assert before["staff"].key in exported and guest.key not in exported
-        for words in COMMANDS:
-            ended = last_release.raftstore("wireguard", *words, cwd=cluster.directory)
-            assert words[0] == "disable" or "unreadable" in ended.stderr, ended.stderr
-            assert asyncio.run(edit_clients(cluster))["guest"] == guest
-        assert not is_served(guest)
+        cluster.stop(REPLACED)  # Its device keeps the filters for the first list.
+        cluster.run(PRESENT, "wireguard", "set", GUEST, "--allow", f"{INSIDE[0]}:{SECOND}/tcp")
+        cluster.start(last_release, REPLACED)
+        cluster.run(last_release, "wireguard", "set", GUEST, "--keepalive", 20)
+        check_enforced(cluster, network, last_release, SECOND)

@@ -3,11 +3,16 @@
 import pytest
 
 from tests.released.cluster import Cluster
-from tests.released.names import has_command
+from tests.released.names import command_facts, has_command
 from tests.released.opening import start_on_old_data
 from tests.released.releases import RELEASES
 from tests.released.roles import ALL, NODE, NOTHING, api_for, rights
 from tests.released.trees import PRESENT
+
+
+def has_role_metrics(released):
+    """Return whether the release has that role, which is then the default."""
+    return ("command", "raftstore", "cert", "client", "--role", "may be metrics") in command_facts(released)
 
 
 def issue(cluster, released):
@@ -17,8 +22,10 @@ def issue(cluster, released):
         return {"operator": ALL, "plain": ALL}
     cluster.run(released, "cert", "client", "gateway", "--role", "gateway", "--node", NODE)
     cluster.run(released, "cert", "client", "former", "--role", "operator")
-    cluster.run(released, "cert", "revoke", "former")
-    return {"operator": ALL, "plain": {"read"}, "gateway": {"read", "steer"}, "former": NOTHING}
+    file_only = ["--file-only"] if has_command(released, "cert revoke --file-only") else []  # No node runs yet.
+    cluster.run(released, "cert", "revoke", "former", *file_only)
+    plain = NOTHING if has_role_metrics(released) else {"read"}
+    return {"operator": ALL, "plain": plain, "gateway": {"read", "steer"}, "former": NOTHING}
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -40,6 +47,7 @@ def test_each_holder_keeps_its_permissions(release, tree_of):
             expected["plain"] = NOTHING
         start_on_old_data(cluster, release, PRESENT)
         assert {holder: rights(cluster, holder) for holder in expected} == expected
+        assert (api_for(cluster, "plain").call("GET", "/metrics").status == 200) != release.needs_upgrade
         cluster.run(released, "session", "create", "alice")
         cluster.run(PRESENT, "session", "terminate", "alice", "--expected-version", 1, "--operator")
 

@@ -1,26 +1,17 @@
 """WireGuard gateways of the last release are replaced one by one while a stock client downloads something."""
 
-from urllib.parse import quote
-
 import pytest
 
 from jepsen_like.tunnel.networks import Lan
 from raftstore.protocol.gateway_names import ADDRESS
 from raftstore.testing.devices import make_device
-from raftstore.testing.network import INNER_NETWORKS
 from tests.released import audit_files
 from tests.released.api import until
 from tests.released.download import Download
-from tests.released.gateway_cluster import gateways
+from tests.released.gateway_cluster import attached_at, gateways
 from tests.released.trees import PRESENT
 
 CLIENT = "alice"
-
-
-def attached_at(cluster, session_id):
-    """Return the owner of a session, or None while it is not bound."""
-    session = cluster.api["vpn-1"].call("GET", f"/v1/sessions/{quote(session_id, safe='')}").body.get("session")
-    return session["owner"] if session and session["state"] == "ATTACHED" else None
 
 
 def wait_served(cluster, download):
@@ -67,26 +58,6 @@ def test_a_download_survives_the_upgrade(last_release, network):
         assert arrived == sent
         cluster.stop(*cluster.ids)
         audit_files.verify(cluster, PRESENT)
-
-
-def test_a_rollback_stops_enforcing_networks(last_release, network):
-    """An operator who has overlooked a network that clients use is the likeliest to roll back."""
-    with gateways(last_release, network) as cluster:
-        cluster.config.write_text(cluster.config.read_text().replace(INNER_NETWORKS[0], "192.0.2.0/24"))
-        cluster.begin(last_release)
-        text = cluster.run(last_release, "wireguard", "add", CLIENT)
-        make_device(network.near).connect(text.replace("192.0.2.0/24", INNER_NETWORKS[0]))
-        with Download(network.inside, network.near) as download:
-            owner = wait_served(cluster, download)
-            standby = next(node_id for node_id in cluster.ids if node_id != owner)
-            for tree in (PRESENT, last_release):
-                cluster.stop(standby)
-                cluster.start(tree, standby)
-                assert wait_served(cluster, download) == owner
-            cluster.run(last_release, "wireguard", "move", CLIENT, "--to", standby)
-            assert wait_served(cluster, download) == standby
-            sent, arrived = download.finish()
-        assert arrived == sent
 
 
 @pytest.mark.parametrize("network", [Lan], indirect=True)

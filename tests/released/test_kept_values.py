@@ -1,15 +1,18 @@
-"""The last values that a stop has kept on disk do no harm after a rollback or a restore."""
+"""The last values that a stop has kept on disk survive an upgrade and a rollback, and do no harm after a restore."""
 
 from contextlib import contextmanager
 
+import pytest
+
 from raftstore import Binding, BlockingWorkerHost, ClusterConfig
 from raftstore.local import wait_until
+from raftstore.members import LEVEL_SERVED
 from tests.released.cluster import Cluster
+from tests.released.releases import LAST_TO_SERVE_AT_LEVEL_4, WITH_LAST_VALUES
 from tests.released.trees import PRESENT
 
 BINDING = Binding("tunnel-1", "udp", "192.0.2.1:1000")
 LAST = "vpn-3"  # the node that stops last
-LEVEL = 4  # The hold keeps the way back open.
 PATIENCE_MS = 30_000
 
 
@@ -34,24 +37,32 @@ def stop_node_by_node(cluster):
     return node_of(cluster).data_dir / "last_values"
 
 
-def values_after_a_start(cluster, file, *node_ids):
-    cluster.start(PRESENT, *node_ids)
+def values_after_a_start(cluster, tree, file, *node_ids):
+    cluster.start(tree, *node_ids)
     cluster.wait_ready(*node_ids)
     wait_until(lambda: not file.exists())
     with worker_of(cluster) as host:
         return [host.get(name, timeout_ms=PATIENCE_MS).value for name in ("alice", "bob")]
 
 
-def test_a_session_that_the_last_release_has_served_keeps_its_value(last_release):
-    with Cluster(PRESENT) as cluster:
-        cluster.begin(PRESENT, hold=LEVEL)
+def check_values_survive(writer, reader, hold):
+    with Cluster(writer) as cluster:
+        cluster.begin(writer, hold=hold)
         file = stop_node_by_node(cluster)
-        cluster.start(last_release, *cluster.ids)
-        cluster.wait_ready(*cluster.ids)
-        with worker_of(cluster) as host:
-            host.reconnect(host.get("alice"), binding=BINDING, counter=1, timeout_ms=PATIENCE_MS)
-        cluster.stop(*cluster.ids)
-        assert values_after_a_start(cluster, file, *cluster.ids) == [b"first", b"last"]
+        assert values_after_a_start(cluster, reader, file, *cluster.ids) == [b"last", b"last"]
+
+
+@pytest.mark.parametrize("release", WITH_LAST_VALUES)
+def test_the_values_that_a_release_has_kept_are_saved(release, tree_of):
+    check_values_survive(tree_of(release), PRESENT, hold=None)
+
+
+def test_the_values_that_were_kept_at_level_4_are_saved(tree_of):
+    check_values_survive(tree_of(LAST_TO_SERVE_AT_LEVEL_4), PRESENT, hold=4)
+
+
+def test_the_last_release_saves_the_kept_values_after_a_rollback(last_release):
+    check_values_survive(PRESENT, last_release, hold=LEVEL_SERVED)
 
 
 def test_a_restored_cluster_saves_no_value_of_its_predecessor():
@@ -61,5 +72,5 @@ def test_a_restored_cluster_saves_no_value_of_its_predecessor():
         content = file.read_bytes()
         cluster.run(PRESENT, "recover", "--keep-sessions", "--node", LAST, "--confirm", "the others are gone")
         file.write_bytes(content)  # The command has moved it away, with the rest of the old data.
-        assert values_after_a_start(cluster, file, LAST) == [b"first", b"first"]
+        assert values_after_a_start(cluster, PRESENT, file, LAST) == [b"first", b"first"]
         assert "has saved 0 last values from its last stop, and lost 2" in cluster.log(LAST)

@@ -1,6 +1,6 @@
 """A cluster of the last release is upgraded while clients roam between workers of both releases.
 
-No client loses a value, and none gets a later deadline, before or after the protocol level rises.
+No client loses a value, and only lasting sessions get a later deadline, with or without a hold of the level.
 """
 
 import itertools
@@ -31,7 +31,6 @@ class Worker:
     """A process that runs programs/visited_worker.py."""
 
     def __init__(self, cluster, tree, node_id, *, is_new):
-        self.is_new = is_new
         self.name = f"{'new' if is_new else 'released'}-{node_id}"
         self._lock = threading.Lock()
         self._socket, theirs = socket.socketpair()
@@ -55,11 +54,11 @@ class Worker:
 class Client:
     """Logs in, and checks what each further handle of its session begins with."""
 
-    def __init__(self, session_id, worker, ttl_ms, *, is_lasting):
+    def __init__(self, session_id, worker, ttl_ms):
         self.id = session_id
         self.visits = 0
         self.last_values = 0  # how many had to arrive
-        self._is_lasting = is_lasting
+        self._is_lasting = ttl_ms is None
         self._counters = itertools.count(1)
         self._worker = worker
         self._last = until(lambda: self._log_in(ttl_ms), f"{session_id} logs in at {worker.name}")
@@ -78,7 +77,7 @@ class Client:
         self._check_value(now["count"], reason, what)
         is_renewed = now["expires_at_ms"] != self._last["expires_at_ms"]
         assert self._is_lasting or not is_renewed, f"{what}, and its deadline moved"
-        assert is_renewed or not (self._is_lasting and worker.is_new), f"{what}, and was not renewed"
+        assert is_renewed or not self._is_lasting, f"{what}, and was not renewed"
         self._worker, self._last = worker, now
         self.visits += 1
 
@@ -113,12 +112,11 @@ class Roaming:
             for place, client in list(enumerate(self.clients))[number::ROAMERS]:
                 client.visit(self._workers[(place + client.visits) % len(self._workers)])
 
-    def add_clients(self, node_id, *, may_last=False):
+    def add_clients(self, node_id):
         """Let each worker of this node log in one client with a TTL, and one without."""
         for worker, ttl_ms in itertools.product(self._workers, (GUEST_TTL_MS, None)):
             if worker.name.endswith(node_id):
-                is_lasting = may_last and worker.is_new and ttl_ms is None
-                self.clients.append(Client(f"client-{len(self.clients)}", worker, ttl_ms, is_lasting=is_lasting))
+                self.clients.append(Client(f"client-{len(self.clients)}", worker, ttl_ms))
 
     def wait_for_a_tour(self):
         """Wait until each client has been at each worker once more."""
@@ -159,7 +157,7 @@ def upgrade(released, tree):
 
             replace("vpn-1")
             cluster.wait_level(LEVEL_MAX)
-            roaming.add_clients("vpn-2", may_last=True)
+            roaming.add_clients("vpn-2")
             roaming.wait_for_a_tour()
 
         assert all(client.last_values > client.visits // 2 for client in roaming.clients)

@@ -58,8 +58,7 @@ def test_only_what_users_were_shown_is_pinned(last_release):
         ("Node", "owns", True),
         ("Node", "__aenter__", True),
         ("Node", "argument config", True),
-        ("Node", "more_status", False),  # It has no docstring.
-        ("Node", "is_converted", False),  # The reference excludes it.
+        ("Node", "not_running", False),  # The reference excludes it.
         ("ClusterConfig", "load", True),
         ("ClusterConfig", "argument socket_dir", False),  # The reference prints no signature.
     ],

@@ -9,15 +9,18 @@ import re
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
+from raftstore.protocol.ops import RELEASE_LEVEL
 from tests.released import audit_files
 from tests.released.api import as_value, binding, until
 from tests.released.names import has_command, route_facts
 
 NONCE = 7
 SHORT_TTL_MS = 1
-AUDIT_FILES_MIN = 3  # The two newest files are never archived.
+AUDIT_FILES_MIN = 3  # The two newest files are never archived or compressed.
 ROUNDS_MAX = 500
+FRESH_ENTRIES = 150  # A snapshot is fresh for this many log entries, which is more than one round adds.
 BACKUP = "saved.snap"
+HAND_OVERS = {"take", "replace", "end", "keep"}  # the operations of level 5
 
 
 @dataclass
@@ -50,24 +53,33 @@ class Writer:
         self._first = cluster.api[cluster.ids[0]]
         self._serving = cluster.ids  # the nodes that have an API
         self._has_level_3 = False  # with session values and the short lease
+        self._has_level_5 = False  # with hand-overs in one operation, lasting sessions and compressed audit files
         self._numbers = itertools.count()
         self._written = Written()
 
-    def write(self, *, kill):
+    def write(self, *, kill, hold=None):
         """Bootstrap the cluster, fill it, and stop it with `kill -9` or gracefully. Return what it held."""
         cluster, written = self._cluster, self._written
         cluster.write_gateways_conf()
-        cluster.begin(self._released)
+        cluster.begin(self._released, hold=hold)
         written.level = cluster.level()
         self._has_level_3 = written.level >= 3
+        self._has_level_5 = written.level >= RELEASE_LEVEL
         if self._has_level_3 and not cluster.is_sticky:
             cluster.use_short_lease(self._released)
         self._change_shared_state("alice", {"kept": "AAH/", "changed": "b2xk", "removed": "eA=="}, sessions_max=54_321)
         written.with_nonce += self._round()
-        self._fill_until_snapshot()
+        self._hand_sessions_over()
+        self._fill_until(self._has_closed_audit_files, "closes no audit file")
+        if self._has_level_5:
+            self._compress_and_archive()
+        self._fill_until(self._has_fresh_snapshot, "writes no snapshot")
         snapshots = self._snapshots()
 
-        self._archive_and_sign()
+        if not self._has_level_5:
+            self._archive()
+        self._sign()
+        self._hand_sessions_over()
         self._change_shared_state("bob", {"changed": "bmV3", "removed": None}, ttl_max_ms=500_000_000)
         if not cluster.is_sticky:
             self._fail_over_and_freeze()
@@ -120,19 +132,35 @@ class Writer:
             if not self._cluster.is_sticky or api.must("GET", f"{path}/explain")["preferred_owner"] == api.node_id:
                 return api.must("POST", f"{path}/create", arguments)["session"]
 
-    def _fill_until_snapshot(self):
-        """Stop soon after a snapshot, so that everything that follows stays in the log."""
-        directory = self._cluster.directory
+    def _hand_sessions_over(self):
+        """Let workers move sessions between the first two nodes, with each operation of level 5."""
+        if self._has_level_5 and not self._cluster.is_sticky:
+            prefix = f"handed-{next(self._numbers)}-"
+            self._released.ask("hand_overs.py", prefix, cwd=self._cluster.directory)
+            events = self._first.events().values()
+            assert {event["op"] for event in events if (event["session_id"] or "").startswith(prefix)} >= HAND_OVERS
+
+    def _fill_until(self, is_enough, complaint):
+        """Create sessions until the condition holds for each node."""
         for _ in range(ROUNDS_MAX):
-            self._round()
-            counts = [len(list(directory.glob(f"data/{node_id}/audit/*.jsonl"))) for node_id in self._cluster.ids]
-            if all(self._snapshots().values()) and min(counts) >= AUDIT_FILES_MIN:
+            if all(map(is_enough, self._cluster.ids)):
                 return
-        raise AssertionError(f"{self._released.name} writes no snapshot")
+            self._round()
+        raise AssertionError(f"{self._released.name} {complaint}")
+
+    def _has_fresh_snapshot(self, node_id):
+        """Return whether the next snapshot is so far away that everything that follows stays in the log."""
+        newest = self._snapshots()[node_id]
+        applied = self._cluster.api[node_id].status()["applied_index"]
+        return newest is not None and applied - int(newest.name.partition("-")[0]) < FRESH_ENTRIES
 
     def _snapshots(self):
+        """Return the newest snapshot of each node."""
         directory = self._cluster.directory
-        return {node_id: sorted(directory.glob(f"data/{node_id}/snapshots/*.snap")) for node_id in self._cluster.ids}
+        return {
+            node_id: max(directory.glob(f"data/{node_id}/snapshots/*.snap"), default=None)
+            for node_id in self._cluster.ids
+        }
 
     def _fail_over_and_freeze(self):
         """Take sessions over from the last node. Then restart it as a node that resumes nothing."""
@@ -208,18 +236,35 @@ class Writer:
         if self._has("config set"):
             written.settings = self._first.must("GET", "/v1/map")["map"]
 
-    def _archive_and_sign(self):
-        directory = self._cluster.directory
+    def _audit_file_numbers(self, node_id):
+        files = self._cluster.directory.glob(f"data/{node_id}/audit/audit-*")
+        return {int(re.search(r"\d+", file.name)[0]) for file in files}
+
+    def _has_closed_audit_files(self, node_id):
+        return len(self._audit_file_numbers(node_id)) >= AUDIT_FILES_MIN
+
+    def _compress_and_archive(self):
+        """Leave compressed audit files both in the archive and in the data directory of each node."""
+
+        def has_compressed_files(node_id):
+            return any(self._cluster.directory.glob(f"data/{node_id}/audit/audit-*.gz"))
+
+        self._fill_until(has_compressed_files, "compresses no audit file")
+        self._archive()
+        self._fill_until(has_compressed_files, "compresses no further audit file")
+
+    def _archive(self):
         if self._has("audit archive"):
             self._run("audit", "archive")
-            assert all(any(directory.glob(f"archive/{node_id}/*")) for node_id in self._cluster.ids)
+            assert all(any(self._cluster.directory.glob(f"archive/{node_id}/*")) for node_id in self._cluster.ids)
+
+    def _sign(self):
         if self._has("audit head"):
-            (directory / audit_files.HEADS).write_text(self._run("audit", "head"))
+            (self._cluster.directory / audit_files.HEADS).write_text(self._run("audit", "head"))
 
     def _events_not_archived(self, node_id):
         """A node returns archived events only while it has them in memory. `audit verify` reads them in the archive."""
-        files = self._cluster.directory.glob(f"data/{node_id}/audit/audit-*.jsonl")
-        oldest = min(int(re.search(r"\d+", file.name)[0]) for file in files)
+        oldest = min(self._audit_file_numbers(node_id))
         return {number: event for number, event in self._cluster.api[node_id].events().items() if number >= oldest}
 
     def _save_backup(self):
