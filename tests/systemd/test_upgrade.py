@@ -10,6 +10,9 @@ import shutil
 
 import pytest
 
+from raftstore import __version__
+from raftstore.members import LEVEL_MAX, LEVEL_SERVED
+from raftstore.version import OLDEST_SUPPORTED
 from tests.released.trees import unpack
 from tests.systemd.machines import until
 from tests.systemd.office import GUIDE
@@ -32,7 +35,7 @@ def site(tmp_path):
 
 @pytest.fixture
 def released_site(tmp_path):
-    """Three gateways with 0.10.0 on Debian's Python. In place of a checkout, pip finds the new release's wheel."""
+    """Three gateways with the last release. In place of a checkout, pip finds the new release's wheel."""
     with contextlib.ExitStack() as stack:
         site = TwoCards(stack, tmp_path, gateways=3)
         site.power_on()
@@ -95,15 +98,16 @@ def restart_node(site, number, commands):
     site.wait_for_packets()
 
 
-def runs_on_debians_python(machine):
-    return machine.type(f"readlink /proc/{machine.of_unit('MainPID')}/exe").startswith("/usr/bin/")
+def running_releases(machine):
+    """Return the release that each node says it runs."""
+    return [node["release"] for node in json.loads(machine.type("raftstore status -o json"))["nodes"]]
 
 
 def protocol_level(machine):
     return json.loads(machine.type("raftstore config show -o json"))["settings"]["level"]
 
 
-def test_a_cluster_on_debians_python_is_upgraded_and_rolled_back_as_the_manual_says(released_site):
+def test_a_cluster_of_the_last_release_is_upgraded_and_rolled_back_as_the_manual_says(released_site):
     site, desk = released_site, released_site["vpn-1"]
     hold = "/etc/systemd/system/raftstore@.service.d/override.conf"
     site["vpn-3"].write(hold, HOLD_LEVEL)
@@ -117,19 +121,20 @@ def test_a_cluster_on_debians_python_is_upgraded_and_rolled_back_as_the_manual_s
     desk.type("raftstore wireguard add alice >alice.conf")
     site.client.start_wg_quick(desk.type("cat alice.conf"))
     site.wait_for_packets()
-    assert all(map(runs_on_debians_python, site.gateways))
+    assert running_releases(desk) == [OLDEST_SUPPORTED] * 3
 
     for number in (1, 2, 3):
         restart_node(site, number, UPGRADE)
-    assert not any(map(runs_on_debians_python, site.gateways))
-    assert protocol_level(desk) == 4
+    assert running_releases(desk) == [__version__] * 3
+    assert protocol_level(desk) == LEVEL_SERVED
 
     restart_node(site, 2, ROLL_BACK)
-    assert runs_on_debians_python(site["vpn-2"])
+    assert running_releases(desk) == [__version__, OLDEST_SUPPORTED, __version__]
 
     restart_node(site, 2, UPGRADE)
     site["vpn-3"].type(f"rm {hold}; systemctl daemon-reload; systemctl restart raftstore@vpn-3")
-    until(lambda: protocol_level(desk) == 5, "the level rises")
+    until(lambda: desk.succeeds("raftstore status"), "the cluster is whole again")
+    until(lambda: protocol_level(desk) == LEVEL_MAX, "the cluster is at the highest level")
     site.wait_for_packets()
 
 
