@@ -106,5 +106,5 @@ def test_a_claim_ends_only_the_life_of_an_absent_owner(changes, errors):
     [([], set()), ([absent(10)], {STILL_TAKEN}), ([absent(22)], set()), ([absent(10), present(22)], set())],
 )
 def test_a_claim_gets_the_id_of_an_owner_that_is_absent_throughout(changes, errors):
-    refused = call(20, "login", replace=False, reason="SESSION_EXISTS")
+    refused = call(20, "login", replace=False, reason="SESSION_EXISTS") | {"node": "n2"}
     assert errors_of(*sorted([*login(), *changes, refused], key=lambda one: one["time"])) == errors

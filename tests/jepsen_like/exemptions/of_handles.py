@@ -245,8 +245,21 @@ renewed_deadline = judged_by(
     birth(1, detail="t0"),
     transition(20, 3, "Renewed", "renew"),
 )
+while_absent = judged_by(lifetimes, birth(owner="n1"), event(10, "owner_absent", key=None, index=1))
+
+
+def refused_claim(node):
+    return call(20, "login", "fail", node=node, replace=False, reason="SESSION_EXISTS")
+
 
 VALUES_AND_LIFETIMES = [
+    Border(
+        lifetimes._refused_claims,
+        'claim["node"] == transitions[-1]["value"]["owner"]',
+        quoting="only if the id has none",
+        inside=while_absent(refused_claim("n1")),
+        outside=[while_absent(refused_claim("n2"))],
+    ),
     Border(
         handle_values._restorable,
         'one.outcome != "fail"',
