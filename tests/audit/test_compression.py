@@ -87,12 +87,6 @@ def test_all_but_the_two_newest_files_become_gzip_files(rig):
     assert rig.troubles == []
 
 
-def test_nothing_is_compressed_until_the_node_allows_it(rig):
-    before = names(rig)
-    tidy(rig.trail())
-    assert names(rig) == before
-
-
 def test_events_are_stored_between_the_steps():
     rig = Rig(file_bytes_max=2_500)
     trail = rig.trail()

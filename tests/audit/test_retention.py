@@ -6,6 +6,7 @@ import pytest
 
 from raftstore.audit.lines import compressed, first_of
 from raftstore.audit.retention import FILES_KEPT, MARK_NAME, SETTLE_S
+from raftstore.storage.wal_reading import read_file
 from tests.audit.audit_rig import Rig, history, tidy
 
 LOG = history(40)
@@ -22,6 +23,12 @@ def rig():
 
 def leave_free(rig, free_bytes):
     rig.disk.capacity_bytes = rig.disk.used_bytes() + free_bytes
+
+
+def compressed_files(rig):
+    """Return the files once compression can free no more space."""
+    tidy(rig.trail())
+    return rig.files()
 
 
 def tidied(rig, **options):
@@ -47,8 +54,8 @@ def test_each_file_beyond_the_limit_is_logged_as_deleted(rig, files_max, kept):
 
 
 def test_a_nearly_full_disk_costs_no_more_files_than_it_needs(rig):
-    before = rig.files()
-    leave_free(rig, WANTED - len(rig.content(before[0])) - 1)
+    before = compressed_files(rig)
+    leave_free(rig, WANTED - len(read_file(rig.disk, str(before[0]))) - 1)
     tidied(rig)
     assert (rig.files(), rig.troubles) == (before[2:], ["AUDIT_SHORTENED"] * 2)
 
@@ -77,7 +84,7 @@ def test_a_disk_without_inodes_counts_as_full(rig, monkeypatch):
 
 
 def test_a_disk_that_reports_freed_space_late_costs_no_further_file(rig):
-    before = rig.files()
+    before = compressed_files(rig)
     clock = [0.0]
     rig.disk.reported_free = WANTED - 1
     trail = tidied(rig, monotonic=lambda: clock[0])
