@@ -91,7 +91,7 @@ FALSE_ALARMS = {
     "workers-and-clones": (733000008,),
     "workers-and-claims": (760000071,),
     "claims": (791233323, 913370055),
-    "awkward-claims": (729658148,),
+    "awkward-claims": (7121, 729658148),
     "ends": (280129044,),
     "workers-and-ends": (280129165, 353886392, 8200088),
     "gateway": (
