@@ -67,13 +67,13 @@ EVENT_MAX_S = 10.0  # An event is considered stuck after this many seconds of CP
 CRASH = "crash"  # stands for the name of a check if the simulator itself has raised
 
 Script = Callable[["Simulation"], None]
-WATCHES: dict[str, Callable[[World, Attaches], ModeWatch]] = {FLOATING: FloatingWatch, BALANCED: BalancedWatch}
+WATCHES: dict[str, Callable[[World], ModeWatch]] = {FLOATING: FloatingWatch, BALANCED: BalancedWatch}
 
 
 def _watched_clients(world: World) -> SimLoad:
     """Create the gateway clients and start the checks of their service."""
     attaches = Attaches(world.violation)
-    mode = WATCHES[world.plan.mode](world, attaches) if world.plan.has_fetching else None
+    mode = WATCHES[world.plan.mode](world) if world.plan.has_fetching else None
     world.on_events.append(Causes(world, attaches, mode).applied)
     Gates(world)
     if world.plan.has_hooks:

@@ -13,7 +13,6 @@ from typing import Any, NamedTuple
 
 from jepsen_like.sim.cluster.process import Process
 from jepsen_like.sim.cluster.world import World
-from jepsen_like.sim.gateways.attaches import Attaches
 from jepsen_like.sim.gateways.balancer import SimBalancer
 from jepsen_like.sim.gateways.modes import FetchingGateway, ModeWatch
 from jepsen_like.sim.gateways.tunnels import Habit
@@ -106,9 +105,9 @@ class BalancedGateway(FetchingGateway):
 class BalancedWatch(ModeWatch):
     """Runs the load balancer and checks the gateways behind it."""
 
-    def __init__(self, world: World, attaches: Attaches) -> None:
+    def __init__(self, world: World) -> None:
         self.balancer = SimBalancer(world, self._is_ready)
-        super().__init__(world, attaches, self.balancer.route)
+        super().__init__(world, self.balancer.route)
         self.awake: dict[str, bool] = {}  # whether each client was using its tunnel when it was last released
 
     def make_gateway(self, process: Process) -> FetchingGateway:

@@ -21,7 +21,6 @@ from typing import Any
 
 from jepsen_like.sim.cluster.process import Process
 from jepsen_like.sim.cluster.world import World
-from jepsen_like.sim.gateways.attaches import Attaches
 from jepsen_like.sim.gateways.choices import Choices, Grounds
 from jepsen_like.sim.gateways.cloud import Cloud
 from jepsen_like.sim.gateways.meter import Meter
@@ -212,9 +211,9 @@ class FloatingGateway(FetchingGateway):
 class FloatingWatch(ModeWatch):
     """Runs the cloud and checks the gateways behind it."""
 
-    def __init__(self, world: World, attaches: Attaches) -> None:
+    def __init__(self, world: World) -> None:
         self.cloud = Cloud(world)
-        super().__init__(world, attaches, self.cloud.route)
+        super().__init__(world, self.cloud.route)
         self.failures: Counter[tuple[str, int]] = Counter()  # before the first success, by node and epoch
         self.choices = Choices(world)
         self.holder: str | None = None  # the owner of the virtual IP as of the last event

@@ -2,7 +2,6 @@
 
 The checks observe a gateway's calls to its node and its data path. Each mode adds its own checks (`mode_*`).
 
-- A fetch counts as an `attach` call, so a refused fetch has no effect (`attaches`).
 - A gateway that the network has not chosen does not fetch the same client twice, unless the network has changed.
 - A gateway is unhealthy only after a kernel or disk fault, or after a silence that `evidence.py` observed.
 - In calm runs, a gateway that should fetch a client does so within `FETCH_MAX_NS`, provided that all nodes have leases
@@ -16,11 +15,9 @@ from typing import Any
 
 from jepsen_like.sim.cluster.process import Process
 from jepsen_like.sim.cluster.world import World
-from jepsen_like.sim.gateways.attaches import Attaches
 from jepsen_like.sim.gateways.tunnels import Route, Tunnels
 from jepsen_like.sim.machine.kernel import SimGateway
 from jepsen_like.sim.machine.virtual_time import MS
-from raftstore.errors import Rejected, Unavailable
 from raftstore.gateway.api import engine_of
 from raftstore.gateway.modes.mode import ModeMaker
 from raftstore.protocol.gateway_names import NOWHERE
@@ -83,15 +80,8 @@ class FetchingGateway(SimGateway, ABC):
 
     async def _watched_fetch(self, session_id: str, binding: Binding) -> None:
         self.judge_fetch(session_id)
-        attaches = self._watch.attaches
-        call = attaches.begin(self.process.node_id, session_id)
         chosen, network = self._watch.choice_for(self.clients[session_id])
-        try:
-            await self._fetch(session_id, binding)
-        except (Rejected, Unavailable) as refusal:
-            attaches.refused(call, refusal)
-            raise
-        self._world.later(2 * self.node.config.timing.op_timeout_ms * MS, attaches.ended, call)
+        await self._fetch(session_id, binding)
         self.note_fetched(session_id)
         if chosen != self.process.node_id:
             if self._fetched_astray.get(session_id) == network:
@@ -102,9 +92,8 @@ class FetchingGateway(SimGateway, ABC):
 class ModeWatch(ABC):
     """Runs the network of one mode and checks its gateways until the run ends."""
 
-    def __init__(self, world: World, attaches: Attaches, route: Route) -> None:
+    def __init__(self, world: World, route: Route) -> None:
         self.world = world
-        self.attaches = attaches
         self.tunnels = Tunnels(world, route)
         self._troubled: set[str] = set()  # nodes that have had a disk fault
         self._due_since: dict[tuple[str, str], int] = {}  # by process and session

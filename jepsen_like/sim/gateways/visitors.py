@@ -95,7 +95,7 @@ class Visitors(SimLoad):
             self.residents[name] = node_ids[(node_ids.index(full) + 1) % len(node_ids)]
 
     async def _attach(self, process: Process, name: str, rng: Random, timeout_ms: int | None) -> None:
-        call = self._attaches.begin(process.node_id, name)
+        call = self._attaches.begin(process.node_id)
         binding, nonce = Binding(call.name, "udp", "198.51.100.7:1194"), rng.choice((None, self.world.scheduler.now))
         try:
             node = process.node.asked_by(call.name)
@@ -105,7 +105,6 @@ class Visitors(SimLoad):
         except RaftstoreError as refusal:
             self._attaches.refused(call, refusal)
             raise
-        self.world.later(max(TIMEOUTS_MS) * MS, self._attaches.ended, call)
 
     def _return(self) -> None:
         """Reconnect the residents that no VPN serves, preferably to the owner of their session."""

@@ -285,10 +285,6 @@ def step(outcome):
     return {"op": "take", "outcome": outcome, "reason": None, "takes_over": False, "seen": FIRST_READ, "waiting": []}
 
 
-def move_here(version):
-    return event(11, "freeze", to="n1", version=version, asked=False)
-
-
 def another_life(*, is_corrupted):
     return attach("ok", None, FIRST_READ | {"created_at_ms": 2, "binding": "b"}, is_corrupted=is_corrupted)
 
@@ -298,9 +294,9 @@ attached = judged_by(attach_rules)
 ATTACH_RULES = [
     Border(
         attach_rules._answer,
-        'may_have_acted or call.freezes or end["blind"]',
+        'may_have_acted or end["blind"]',
         inside=attached(loser_in_doubt(steps=[step("info")])),
-        outside=[attached(loser_in_doubt(steps=[step("fail")])), attached(loser_in_doubt(), move_here(1))],
+        outside=[attached(loser_in_doubt(steps=[step("fail")])), attached(loser_in_doubt())],
     ),
     Border(
         attach_rules._ends,

@@ -17,13 +17,18 @@ def test_hooks_under_all_faults_pass_and_repeat() -> None:
     assert first.digest == second.digest
 
 
-def test_a_hand_over_needs_one_attach_that_was_not_refused() -> None:
-    """Two clients wait at one node, and the trail does not show for which of them the owner acted."""
+@pytest.mark.parametrize("is_late", [False, True])
+def test_only_the_effect_of_a_refused_attach_is_convicted(is_late) -> None:
     found = []
     attaches = Attaches(lambda check, detail: found.append(check))
-    first, second = attaches.begin("n2", "alice"), attaches.begin("n2", "alice")
-    attaches.changed("alice", "Frozen", "node:n2")
-    attaches.refused(first, OSError())
+    refused, other = attaches.begin("n2"), attaches.begin("n2")
+    attaches.changed("alice", "OwnerChanged", other.name)
+    steps = [
+        lambda: attaches.changed("alice", "OwnerChanged", refused.name),
+        lambda: attaches.refused(refused, OSError()),
+    ]
+    first, second = reversed(steps) if is_late else steps
+    first()
     assert found == []
-    attaches.refused(second, OSError())
+    second()
     assert found == ["refused_attach"]
