@@ -5,7 +5,8 @@ import gzip
 import pytest
 
 from raftstore.audit.lines import compressed, first_of
-from raftstore.audit.retention import FILES_KEPT, MARK_NAME, SETTLE_S
+from raftstore.audit.retention import FILES_KEPT, MARK_NAME, SETTLE_S, free_bytes_wanted
+from raftstore.config.tables import StorageTable
 from raftstore.storage.wal_reading import read_file
 from tests.audit.audit_rig import Rig, history, tidy
 
@@ -53,11 +54,25 @@ def test_each_file_beyond_the_limit_is_logged_as_deleted(rig, files_max, kept):
     assert f"events 1 to {first_of(before[1]) - 1} was deleted, because audit.files_max" in rig.details[0]
 
 
-def test_a_nearly_full_disk_costs_no_more_files_than_it_needs(rig):
+@pytest.mark.parametrize("room", [0, 1, 2, 10])
+def test_a_trail_within_its_limit_loses_no_file(rig, room):
+    rig.files_max = len(rig.files()) + room
+    assert (tidied(rig).problem, rig.troubles) == (None, [])
+    rig.assert_holds(LOG)
+
+
+@pytest.mark.parametrize("needed", [1, 2, 3, 5])
+def test_a_nearly_full_disk_costs_no_more_files_than_it_needs(rig, needed):
     before = compressed_files(rig)
-    leave_free(rig, WANTED - len(read_file(rig.disk, str(before[0]))) - 1)
+    leave_free(rig, WANTED - sum(len(read_file(rig.disk, str(path))) for path in before[: needed - 1]) - 1)
     tidied(rig)
-    assert (rig.files(), rig.troubles) == (before[2:], ["AUDIT_SHORTENED"] * 2)
+    assert (rig.files(), rig.troubles) == (before[needed:], ["AUDIT_SHORTENED"] * needed)
+
+
+@pytest.mark.parametrize(("reserve_mib", "segment_mib", "wanted_mib"), [(256, 64, 768), (1, 64, 258), (256, 1, 516)])
+def test_the_trail_leaves_twice_the_reserve_and_four_segments_free(reserve_mib, segment_mib, wanted_mib):
+    storage = StorageTable(disk_free_min_bytes=reserve_mib << 20, wal_segment_bytes=segment_mib << 20)
+    assert free_bytes_wanted(storage) == wanted_mib << 20
 
 
 def test_compression_comes_before_deletion(rig):

@@ -70,6 +70,8 @@ def test_it_reports_settings_that_the_gateways_do_not_follow(gateways):
         ("0.0.0.0/0,fd00::/64", ["fd00::/64", "::/0"]),
         ("0.0.0.0/1,128.0.0.0/1", ["2000::/3"]),
         ("0.0.0.0/1,0.0.0.0/2", []),
+        ("0.0.0.0/2,128.0.0.0/2", []),
+        ("0.0.0.0/2,128.0.0.0/2,200.0.0.0/8", ["2000::/3"]),
     ],
 )
 def test_a_full_tunnel_covers_ipv6(gateways, networks, ipv6):

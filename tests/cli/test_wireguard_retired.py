@@ -84,3 +84,12 @@ def test_the_oldest_page_is_forgotten_beyond_the_limit(monkeypatch, has_room, pa
         stored = {place: page for place, page in (stored | changes).items() if page is not None}
     reader = Retired(stored)
     assert [text for text in texts if reader.position(text) is not None] == texts[-pages * RETIRED_PER_PAGE :]
+
+
+def test_the_pages_are_ordered_by_their_numbers():
+    """The table sorts its entries as text, where page 10 precedes page 2."""
+    writer, stored = Retired({}), {}
+    texts = [str(number) for number in range(12 * RETIRED_PER_PAGE)]
+    for text in texts:
+        stored |= writer.add([text])
+    assert sorted(texts, key=Retired(dict(sorted(stored.items()))).position) == texts

@@ -83,6 +83,13 @@ def test_a_denial_spares_the_other_instances_of_its_gateway(cluster):
     assert not cluster.shared.lacking("vpn-2")
 
 
+@pytest.mark.parametrize("lacking", ["first", "second", "third", None])
+def test_an_unknown_instance_gets_only_the_denials_of_all_known_ones(cluster, lacking):
+    names = {instance: ["bob"] if instance == lacking else ["alice"] for instance in ("first", "second", "third")}
+    cluster.publish("vpn-1", "".join(denying(*denied, instance=instance) for instance, denied in names.items()))
+    assert cluster.denies("alice", "unknown") is (lacking is None)
+
+
 @pytest.mark.parametrize("left", [denying("alice", instance="admins"), ""], ids=["one stops", "both stop"])
 def test_a_denial_spares_an_instance_while_that_restarts(cluster, left):
     cluster.publish("vpn-1", denying("alice", instance="admins") + denying())

@@ -70,6 +70,7 @@ def test_a_device_whose_clients_reach_nothing_is_blocked(host, script, networks,
     ("script", "networks"),
     [
         pytest.param("true", f"{LAN} fd02::/64", id="only IPv6 is off"),
+        pytest.param("true", f"fd02::/64 {LAN} fd03::/64", id="only IPv6 is off, and comes first"),
         pytest.param(OFF, "", id="no routes"),
         pytest.param(OFF, "10.0.0.1/32", id="only the gateway"),
         pytest.param(OFF, "10.8.1.0/24 10.9.0.0/24", id="only clients and their sites"),

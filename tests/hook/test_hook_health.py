@@ -11,6 +11,7 @@ from raftstore import RaftstoreError, Reason, Unavailable
 from raftstore.hook import forwarding
 from raftstore.hook import watch as hook_watch
 from raftstore.node import gateway_api
+from raftstore.system.firewall.listing import Listing
 from raftstore.testing.waiting import until
 from tests.hook.rig import LAPTOP, PHONE, SCRIPT, gateways
 from tests.support.data_path import fill_disk
@@ -31,14 +32,13 @@ def quick_checks(monkeypatch):
     monkeypatch.setattr(hook_watch, "CHECK_INTERVAL_S", 0.2)
     monkeypatch.setattr(forwarding, "FORWARDING_INTERVAL_S", 0.2)
     monkeypatch.setattr(gateway_api, "HEALTHY_FOR_MS", 100)
-    monkeypatch.setattr(forwarding.ForwardingWatch, "_inspect", inspect_by_name)
+    monkeypatch.setattr(forwarding, "list_firewall", lambda: Listing([]))
+    monkeypatch.setattr(forwarding, "find_blocked", find_blocked_by_name)
 
 
-async def inspect_by_name(watch):
+def find_blocked_by_name(firewall, routes):
     """All nodes share this machine, so a device's name says whether it is blocked."""
-    blocked = [device for device in watch.routes if device.startswith("blocked")]
-    watch.blocks_all = len(blocked) == len(watch.routes)
-    return BLOCKED if blocked else None
+    return [BLOCKED for device in routes if device.startswith("blocked")]
 
 
 def write(vpn, suffix, text):

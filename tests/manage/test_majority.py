@@ -2,9 +2,9 @@
 
 import pytest
 
+from raftstore.manage.majority import has_majority_without
 from raftstore.testing.waiting import until
-
-pytestmark = pytest.mark.slow
+from tests.support.statuses import node_status, peer_status
 
 
 async def lose(site, *node_ids):
@@ -17,6 +17,7 @@ async def lose(site, *node_ids):
     await until(lambda: all(map(has_noticed, left)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "lost"), [(3, ["vpn-3"]), (5, ["vpn-3", "vpn-5"])])
 async def test_only_force_drains_a_voter_that_the_majority_needs(running, size, lost):
     async with running(size) as site:
@@ -28,7 +29,25 @@ async def test_only_force_drains_a_voter_that_the_majority_needs(running, size, 
         assert (await site.type("drain", "--node", "vpn-2", "--force")).exit_code == 0
 
 
+@pytest.mark.slow
 async def test_a_voter_is_drained_while_the_others_are_a_majority(running):
     async with running(5) as site:
         await lose(site, "vpn-5")
         assert (await site.type("drain", "--node", "vpn-2")).exit_code == 0
+
+
+@pytest.mark.parametrize(
+    ("voters", "absent", "unseated", "has_majority"),
+    [
+        ("abc", "", "", True),
+        ("abc", "", "c", False),
+        ("abcd", "", "", True),
+        ("abcd", "d", "", False),
+        ("abcde", "", "e", True),
+        ("abcde", "d", "e", False),
+    ],
+)
+def test_the_majority_needs_more_than_half_of_the_voters_in_their_seats(voters, absent, unseated, has_majority):
+    peers = [peer_status(name, connected=name not in absent) for name in (*voters[1:], "learner")]
+    status = node_status("a", voters=list(voters), peers=peers, unseated=list(unseated))
+    assert has_majority_without(status, "b") is has_majority

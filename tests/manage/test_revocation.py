@@ -37,6 +37,15 @@ async def test_a_revocation_fails_while_a_running_node_lacks_it(running):
         assert done.confirmed == await site.refusing("alice") == ["vpn-1", "vpn-2"] and "running vpn-3" in done.problem
 
 
+async def test_an_earlier_time_in_the_file_does_not_undo_a_revocation_in_the_map(running):
+    async with running(1) as site:
+        await manage.revoke_certificates(site.cluster, ["alice"])
+        (site.here / "revoked").write_text("alice 2020-01-01\nradius\n")
+        site.copy("vpn-1", "revoked")
+        await until(lambda: site.refusing("radius"), "the node has read the file")
+        assert await site.refusing("alice") == ["vpn-1"]
+
+
 async def test_all_nodes_refuse_a_revoked_holder_even_after_a_restart(running):
     async with running() as site:
         await site.stop("vpn-3")

@@ -4,10 +4,12 @@ import pytest
 
 from raftstore import ClusterConfig, manage
 from raftstore.manage.certificates.unenforced import about_unenforced
-from raftstore.members.revoked_names import REVOKED_NAMES_MAX
+from raftstore.members.revoked_names import REVOKED_NAMES_MAX, time_text
 from raftstore.testing.waiting import until
 from raftstore.transport.revocations import read_revocations, shown_names
 from tests.support.statuses import node_status
+
+NEW_YEAR = 1_577_836_800  # of 2020
 
 
 @pytest.mark.slow
@@ -54,3 +56,11 @@ def test_a_copied_file_counts_as_enforced_whatever_its_length(config, count):
     lacking = node_status(authority="ca", revoked=[], revoked_before={})
     assert about_unenforced({"vpn-1": having}, config) is None
     assert "user-0" in about_unenforced({"vpn-1": lacking}, config).sentence
+
+
+@pytest.mark.parametrize(("before", "is_reported"), [(999, False), (1_000, False), (1_001, True), (10**6, True)])
+def test_a_full_list_in_the_status_may_omit_only_earlier_revocations(config, before, is_reported):
+    config.ca_path.with_name("revoked").write_text(f"alice {time_text(NEW_YEAR + before)}\n")
+    shown = {f"user-{number}": NEW_YEAR + 1_000 + number for number in range(REVOKED_NAMES_MAX)}
+    status = node_status(authority="ca", revoked=shown_names(shown), revoked_before=shown)
+    assert (about_unenforced({"vpn-1": status}, config) is not None) is is_reported

@@ -95,3 +95,19 @@ def test_the_audit_trail_names_the_restore(driver):
         MapEntry(driver.now_ms, WALL_MS, "a test", seated.with_member(Member("b", "b:1", store_id=8)))
     )
     assert [EVENT_NAMES[event[4]] for event in driver.raw(more).events] == ["MapChanged"]
+
+
+@pytest.mark.parametrize(("outage_ms", "counted_ms"), [(-5_000, 0), (4_000, 4_000), (9_000, 9_000), (10**9, 9_000)])
+def test_the_outage_before_a_restore_counts_up_to_the_limit(driver, outage_ms, counted_ms):
+    driver.change_map(clock_resume_max_ms=9_000)
+    previous = driver.machine
+    previous.last_wall_ms = WALL_MS - outage_ms
+    assert begin_again(previous, map_with(), wall_ms=WALL_MS).clock_ms == previous.clock_ms + counted_ms
+
+
+@pytest.mark.parametrize("above", [2**52, 2**52 + 1, 2**53])
+def test_audit_numbers_never_go_back_although_the_clock_is_behind(driver, above):
+    driver.machine.cluster_map = map_with()
+    first = begin_again(driver.machine, map_with(), wall_ms=WALL_MS, above=2**52)
+    first.event_seq += 100
+    assert begin_again(first, map_with(), wall_ms=WALL_MS, above=above).event_seq >= first.event_seq

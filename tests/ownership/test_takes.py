@@ -4,6 +4,7 @@ import pytest
 
 from raftstore.ownership.events import event_as_dict
 from raftstore.ownership.gateway_reports import GATEWAYS, GatewayReport
+from raftstore.ownership.records import spent_proofs
 from raftstore.ownership.sweep import has_stopped
 from raftstore.protocol import ops
 from tests.ownership.conftest import BINDING, INCARNATIONS
@@ -115,3 +116,35 @@ def test_only_a_binding_for_a_new_handle_raises_the_epoch(driver, new_epoch):
     assert (
         driver.do("a", ops.reconnect, "s", 2, AWAY, 1, None, None, None, False, new_epoch)[1].epoch == 1 + 2 * new_epoch
     )
+
+
+def take_with(driver, node, *, counter=None, token=None, ttl_ms=None):
+    """Take the session from its owner, which has released its current version."""
+    record = driver.machine.sessions["s"]
+    released_by = INCARNATIONS[record.owner]
+    return driver.do(node, ops.take, "s", record.state_version, AWAY, counter, token, ttl_ms, None, released_by)
+
+
+@pytest.mark.parametrize("spent", [{"token": b"token 1."}, {"counter": 7}, {"token": b"token 2."}], ids=str)
+def test_a_proof_stays_spent_wherever_the_session_is_taken(driver, spent):
+    assert take_with(driver, "b", token=b"token 1.")[0] == "OK"
+    assert take_with(driver, "c", counter=7)[0] == "OK"
+    assert take_with(driver, "a", token=b"token 2.")[0] == "OK"
+    assert take_with(driver, "b", **spent)[0] == "REPLAY_DETECTED"
+
+
+def test_each_counter_or_token_raises_the_number_that_tells_a_race(driver):
+    proofs = [{"counter": 5}, {"token": b"token 1."}, {"token": b"token 2."}, {"counter": 6}, {"token": b"token 3."}]
+    records = [take_with(driver, node, **proof)[1] for node, proof in zip("bcabc", proofs, strict=True)]
+    assert list(map(spent_proofs, records)) == [5, 6, 7, 8, 9]
+
+
+@pytest.mark.parametrize(("excess_ms", "answer"), [(-1, "OK"), (0, "OK"), (1, "LIMIT_EXCEEDED")])
+def test_a_take_may_set_a_ttl_up_to_the_limit(driver, excess_ms, answer):
+    assert take_with(driver, "b", counter=1, ttl_ms=driver.machine.params["ttl_max_ms"] + excess_ms)[0] == answer
+
+
+@pytest.mark.parametrize(("last_value", "stored"), [(b"last", b"last"), (b"", b""), (None, b"first")])
+def test_a_keep_stores_any_last_value(driver, last_value, stored):
+    driver.do("a", ops.set_value, "s", 1, b"first")
+    assert driver.do("a", ops.keep, "s", 2, last_value)[1].value == stored

@@ -46,6 +46,23 @@ def test_the_audit_trail_proves_only_the_entry_that_it_shows(audited, proven):
     assert proven_commit(node.raft.journal, audited) == proven
 
 
+@pytest.mark.parametrize(("last", "proven"), [(14, 11), (15, 11), (16, 12), (20, 16)])
+def test_the_log_proves_more_than_an_audit_trail_that_lags(last, proven):
+    node = restarted()
+    audited = (REGULAR + join_batch(1, 1_234, None, []), 11, 3)
+    node.hear("b", append(3, (10, 3), [audited, *(entry(index, 3) for index in range(12, last + 1))]))
+    assert proven_commit(node.raft.journal, (11, 1_234)) == proven
+
+
+@pytest.mark.parametrize(("committed", "replaced"), [(2, PROVEN), (PROVEN + 1, PROVEN + 1), (10, 9)])
+def test_the_commits_from_before_and_since_the_start_are_kept_alike(committed, replaced):
+    node = restarted()
+    node.hear("b", append(3, (10, 3), commit=committed))
+    with pytest.raises(CommitsForgotten):
+        node.hear_only("c", append(4, (replaced - 1, 3), [entry(replaced, 4)]))
+    assert node.terms() == TERMS
+
+
 @pytest.mark.parametrize(
     "message",
     [

@@ -19,6 +19,7 @@ from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients.client_file import configuration
 from raftstore.wireguard.clients.entry import ClientEntry
 from raftstore.wireguard.clients.keys import new_key, public_key
+from raftstore.wireguard.kernel.destination_filter import NETWORKS_PER_FILTER
 from raftstore.wireguard.probe.packets import datagram
 
 pytestmark = pytest.mark.real_clock
@@ -137,6 +138,23 @@ def test_many_networks_pass_exactly(lone):
         edges = [host for each in networks for host in (each[0] - 1, each[0], each[-1], each[-1] + 1)]
         hosts = [*edges, ip_address("10.20.0.9"), ip_address("2001:db8::1")]
         assert reachable(lone.first, *hosts) == [host for host in hosts if any(host in each for each in networks)]
+
+
+def test_a_network_far_from_all_others_passes_as_a_whole(lone):
+    lone.first.start(networks=LAN)
+    allow(lone.first, [*(f"10.{2 * number}.0.0/16" for number in range(NETWORKS_PER_FILTER)), "192.168.0.0/16"])
+    listed = ["10.0.0.1", "192.168.0.0", "192.168.255.255"]
+    assert reachable(lone.first, *listed, "10.1.0.1", "192.169.0.0") == listed
+
+
+def test_more_networks_make_no_filter_much_longer(lone):
+    def longest_for(count):
+        allow(lone.first, [ip_address("fd00:7::") + 2 * number for number in range(count)])
+        return max(map(int, re.findall(r"bytecode '(\d+),", lone.first.sh(SHOW))))
+
+    lone.first.start(networks=LAN)
+    full = longest_for(NETWORKS_PER_FILTER)
+    assert max(map(longest_for, (NETWORKS_PER_FILTER + 1, 32, 100))) < 1.1 * full
 
 
 def test_a_restart_keeps_the_filters_until_the_table_is_known(lone):
