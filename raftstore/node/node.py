@@ -420,28 +420,29 @@ class Node(NodeApi, Unique):
         raise runtime.error_of(ticket, answer)
 
     # --- reading ---------------------------------------------------------------------------------------------------
-    def owns(self, session_id: str, epoch: int | None = None) -> bool:
+    def owns(self, session_id: str | None, epoch: int | None = None) -> bool:
         """Return whether this node may act for the session right now, and under `epoch` if you pass one.
 
         Call this before each packet. It only reads memory, and you can call it from any thread. It returns True only if
-        this process has bound the session, has reported that to its caller, and holds its lease.
+        this process has bound the session, has reported that to its caller, and holds its lease. For None, such as the
+        result of your own lookup for a stranger's packet, it returns False.
 
         Your program can be paused between this check and the action that it guards. To be safe even then, pass the
         epoch as a fencing token to any system that receives the node's actions.
         """
         if type(session_id) is not str:  # A call for each packet would double the cost of this method.
-            session_id = checked_type("session_id", session_id, str)
+            session_id = text_or_none("session_id", session_id)
         if epoch is not None and type(epoch) is not int:
             epoch = checked_type("epoch", epoch, int)
         runtime = self._runtime
         return runtime.is_open and runtime.owned.owns(session_id, epoch)
 
-    def owned_epoch(self, session_id: str) -> int | None:
+    def owned_epoch(self, session_id: str | None) -> int | None:
         """Return the epoch under which this node may act for the session right now, or None if it may not."""
         if type(session_id) is not str:
-            session_id = checked_type("session_id", session_id, str)
+            session_id = text_or_none("session_id", session_id)
         runtime = self._runtime
-        return runtime.owned.epoch(session_id) if runtime.is_open else None
+        return runtime.owned.epoch(session_id) if runtime.is_open and session_id is not None else None
 
     async def promise(self, session_id: str, epoch: int | None = None, *, for_ms: int = PROMISE_MS) -> Ownership:
         """Like `owns`, but also guarantee that no other node acts for the session for the returned `valid_ms`.
