@@ -103,7 +103,8 @@ class LevelRise:
         """Return the level to which the leader should raise this map now, or None."""
         core = self._core
         if now.level < LEVEL_SERVED:
-            return LEVEL_SERVED
+            # A leader that has just been cut off hears no held member, and would refuse them all once they are back.
+            return LEVEL_SERVED if core.raft.sees_majority() else None
         if why_not_level(now.level + 1, now.node_ids, core.levels) is not None:
             return None
         # A connection outlives a machine that has lost power, and such a member may come back with an older release.

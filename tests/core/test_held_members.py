@@ -10,6 +10,7 @@ import pytest
 from jepsen_like.sim.releases import NEW, OLD, two_releases
 from raftstore.core import lease, levels, membership
 from raftstore.core.hand_over_messages import HandOverRequest
+from raftstore.core.leadership import Leadership
 from raftstore.core.peer_exchange import PROTOCOL
 from raftstore.members import HOLD_VARIABLE, LEVEL_MIN
 from tests.support.virtual_cluster import VirtualNode, World
@@ -116,6 +117,22 @@ def test_a_held_member_serves_again_if_only_the_upgraded_node_has_the_whole_log(
     world.heal()
     world.wait_until_served(world.held)
     assert world.levels() == {OLD}
+
+
+def test_an_upgraded_leader_that_was_cut_off_still_votes_for_a_held_member(mixed, monkeypatch):
+    """With a rise in its log that it cannot commit, it would refuse that member for good."""
+    world = mixed(7)
+    world.previous.crash()
+    with monkeypatch.context() as patch:  # It also keeps the leadership if its only peer is a witness.
+        patch.setattr(Leadership, "tick", lambda *_: None)
+        world.wait_until_served(world.held)
+        world.transfer_to(world.upgraded)
+        world.run(1_000)
+        world.cut([world.held.node_id])
+        world.run(100)
+    assert world.levels() == {OLD}
+    world.heal()
+    world.wait_until_served(world.held)
 
 
 def test_all_nodes_serve_once_the_hold_is_lifted(mixed):
