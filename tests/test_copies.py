@@ -120,6 +120,15 @@ def test_a_view_of_a_node_is_another_object(kind):
     assert [getattr(one, "_node", one)._requests.asked_by for one in (node, view)] == [None, "alice"]
 
 
+def test_a_view_keeps_the_slots_of_a_subclass():
+    class SiteNode(Node):
+        __slots__ = ("site",)
+
+    node = SiteNode(CONFIG, "vpn-1")
+    node.site = "office"
+    assert node.asked_by("alice").site == "office"
+
+
 @each_copy_of_a_value
 @pytest.mark.parametrize("value", VALUES.values(), ids=VALUES)
 def test_a_copy_of_a_value_is_equal(copy_of, value):

@@ -94,7 +94,7 @@ class Leadership:
         if core.is_witness:
             self._hand_over(self._targets_for_witness(cluster_map, holder, now_ns))
         elif core.lease.why_withheld is not None or core.raft.stands_back:
-            self._hand_over(owner for owner in self._ready_owners(cluster_map) if self._lease_left_ms(owner))
+            self._hand_over(filter(self._serves, self._ready_owners(cluster_map)))
         elif holder is None:
             return
         elif holder.node_id == core.node_id:
@@ -230,6 +230,13 @@ class Leadership:
         """Return the time remaining on the node's logged lease, or 0."""
         core = self._core
         return may_act_ms(core.replica.machine.nodes.get(node_id), core.cluster_clock.now_ms())
+
+    def _serves(self, node_id: str) -> bool:
+        """Return whether the node has a lease that is not just left over from its previous process."""
+        core = self._core
+        if not self._lease_left_ms(node_id):
+            return False
+        return core.replica.machine.nodes[node_id].incarnation == core.exchange.incarnation_of(node_id)
 
     def _outlasts_transfer(self, node_id: str) -> bool:
         """Return whether the node's logged lease would outlast a transfer that times out, and a renewal after it."""

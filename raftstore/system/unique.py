@@ -1,6 +1,6 @@
 """Says what copying and pickling mean for an object that holds a right or a connection."""
 
-from typing import NoReturn, Self
+from typing import Any, NoReturn, Self
 
 
 class Unique:
@@ -23,5 +23,9 @@ class Unique:
 def view_of[T: Unique](original: T) -> T:
     """Return a second object with the same attributes. Their values must hold all the state that can change."""
     view = object.__new__(type(original))
-    vars(view).update(vars(original))
+    state: Any = object.__getstate__(original)
+    attributes, slots = state if isinstance(state, tuple) else (state, {})  # A program's subclass may have slots.
+    vars(view).update(attributes)
+    for name, value in slots.items():
+        setattr(view, name, value)
     return view

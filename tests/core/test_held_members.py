@@ -41,12 +41,13 @@ class Member(VirtualNode):
 
 
 class Mixed(World):
-    """Its first node is held, its second has the previous release, and its third is upgraded. The second leads."""
+    """One node is held, one has the previous release and leads, and one is upgraded."""
 
-    def __init__(self, seed, patch):
+    def __init__(self, seed, patch, held="vpn-1"):
         self.patch = patch
         super().__init__(seed)
-        self.held, self.previous, self.upgraded = self.nodes.values()
+        self.held = self.nodes[held]
+        self.previous, self.upgraded = (node for node in self.nodes.values() if node is not self.held)
         self.start_all()
         self.wait_ready()
         self.previous.install(PREVIOUS)
@@ -133,6 +134,21 @@ def test_an_upgraded_leader_that_was_cut_off_still_votes_for_a_held_member(mixed
     assert world.levels() == {OLD}
     world.heal()
     world.wait_until_served(world.held)
+
+
+def test_upgraded_nodes_do_not_pass_the_lead_to_each_other(mixed):
+    """The leases of their previous processes are still in the log."""
+    world = mixed(7, held="vpn-3")  # It is the last that a leader tries.
+    world.transfer_to(world.held)
+    world.upgraded.install(PREVIOUS)
+    world.wait_until_served(*world.nodes.values())
+    for node in (world.previous, world.upgraded):
+        node.install(UPGRADED)
+    world.run(200)
+    term = world.held.cor.raft.term
+    world.transfer_to(world.previous)
+    world.run(3_000)
+    assert (world.leader, world.held.cor.raft.term) == (world.held.node_id, term + 2)
 
 
 def test_all_nodes_serve_once_the_hold_is_lifted(mixed):
