@@ -1,9 +1,11 @@
-"""A Sphinx extension that leaves private arguments out of the signatures that autodoc prints."""
+"""A Sphinx extension that leaves private arguments and bases out of the signatures that autodoc prints."""
 
 import ast
 from typing import Any
 
 from sphinx.application import Sphinx
+
+from raftstore.system.unique import Unique
 
 # Besides these, each argument whose name begins with an underscore is left out.
 HIDDEN = {"raftstore.manage.load_backup": {"disk"}}  # for the simulator
@@ -37,5 +39,10 @@ def process_signature(
     return (without_hidden(name, signature), returns) if signature else None
 
 
+def process_bases(app: Sphinx, name: str, obj: Any, options: Any, bases: list[type]) -> None:
+    bases[:] = [base for base in bases if base is not Unique]
+
+
 def setup(app: Sphinx) -> None:
     app.connect("autodoc-process-signature", process_signature)
+    app.connect("autodoc-process-bases", process_bases)
