@@ -229,7 +229,7 @@ class Admission:
         if lasting and shared.has_any(self._node.node_id):
             yield (
                 f"the clients that it denies may get in at {' and '.join(sorted(lasting))}. "
-                "Upgrade raftstore there, copy its scripts again, and restart the node"
+                "Copy the packaged scripts again there, and restart the node"
             )
 
     # --- clients that are already connected ---------------------------------------------------------------------------

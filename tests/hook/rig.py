@@ -88,10 +88,10 @@ class Vpn:
 
 @contextlib.asynccontextmanager
 async def gateways(
-    directory: Path, size: int = 3, *, script: str = SCRIPT, **settings: Any
+    directory: Path, size: int = 3, *, script: str = SCRIPT, scripts: dict[str, str] | None = None, **settings: Any
 ) -> AsyncIterator[list[Vpn]]:
     async with local_cluster(size, **{"timing": TIMING, **settings}) as nodes:
-        found = [Vpn(node, directory, script=script) for node in nodes.values()]
+        found = [Vpn(node, directory, script=(scripts or {}).get(name, script)) for name, node in nodes.items()]
         await asyncio.gather(*(vpn.hook.start() for vpn in found))
         yield found
         for vpn in found:

@@ -68,6 +68,12 @@ async def test_one_answer_without_a_denial_lifts_nothing(tmp_path, monkeypatch):
         assert await answer() is None
 
 
+async def test_a_gateway_whose_scripts_share_no_denials_is_named(tmp_path):
+    async with gateways(tmp_path, script=DESCRIBING, scripts={"vpn-3": SCRIPT}) as [first, *_]:
+        describe(first, "deny name alice")
+        await until(lambda: "may get in at vpn-3. " in warnings_of(first))
+
+
 async def test_a_long_list_reaches_the_other_gateways(tmp_path):
     async with gateways(tmp_path, script=DESCRIBING) as [first, second, _]:
         describe(first, *(f"deny serial {number}" for number in range(10_000)))
