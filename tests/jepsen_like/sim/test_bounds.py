@@ -54,7 +54,7 @@ EXEMPT = {  # patterns for the end of a name, by reason
         *("*_TRIES", "REFUSED_TIMES", "REFUSED_MAX", "REOPENS_MAX", "ORDINARY_FAILURES", "DOUBLINGS_MAX"),
         *("CHECKS_PER_STALL", "HEARTBEATS_PER_LEASE", "JOIN_WAIT_LEASES", "WORKER_ASKS_PER_DEADLINE", "answer_times.*"),
         *("sweep.RETRY_SLOTS", "sweep.HELD_SLOTS", "persistence.*_FACTOR", "EARLY_DIVISOR", "EXTRA_LOG_BYTES_MIN"),
-        "CALL_WAITS_FOR_RELEASES",
+        *("CALL_WAITS_FOR_RELEASES", "STAND_BACK_TIMEOUTS"),
         "leader.EXTRA_SWEEPS_MAX",
         "raft.pacing.*",
         "unreferenced.CHECKS_MAX",

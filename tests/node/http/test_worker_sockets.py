@@ -12,6 +12,7 @@ import stat
 import sys
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -156,7 +157,7 @@ async def test_a_dead_socket_is_replaced_and_a_successor_is_kept():
 async def test_a_path_that_is_too_long_only_warns(monkeypatch, caplog):
     """Without /proc, nothing can shorten it."""
     monkeypatch.setattr("raftstore.system.socket_paths.UNIX_PATH_BYTES_MAX", 10)
-    monkeypatch.setattr("raftstore.system.platform.sys", type("System", (), {"platform": "other"}))
+    monkeypatch.setattr("raftstore.system.platform.sys", SimpleNamespace(**vars(sys) | {"platform": "other"}))
     async with running(is_tcp=True) as node:
         assert node.status()["ready"]
         assert "no local socket for workers" in " ".join((await command(node, "status")).output.split())
