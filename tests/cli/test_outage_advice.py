@@ -8,6 +8,7 @@ from raftstore.manage.status.remarks import remarks
 from raftstore.manage.status.verdict import verdict
 from raftstore.manage.views import TimedOut, Unanswered
 from tests.support.fake_node import FakeNode, first_map
+from tests.support.statuses import address_status
 
 OFF = TimedOut("no answer in time (--timeout waits longer)")
 NODES = [{"id": f"vpn-{number}", "peer": f"10.0.0.{number}:7400"} for number in (1, 2, 3)]
@@ -23,7 +24,7 @@ CONSEQUENCES = {
     "gate_closures": {"count": 1, "total_ms": 500, "longest_ms": 500, "last_ago_ms": 0},
     "traffic": {"is_answering": False, "unanswered_clients": 0, "silent_clients": 1},
     "warnings": ["the probe from vpn-1 to vpn-2 fails at the step handshake"],
-    "address": {"state": "announced", "epoch": 1, "problem": None},
+    "address": address_status(),
 }
 
 

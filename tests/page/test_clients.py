@@ -16,13 +16,14 @@ from raftstore.wireguard.clients.expiry import Expiry, expiring, storing
 from tests.page.rig import ENDPOINT, KEY, MARKUP, SEALED, ask, listed, put, with_clients
 from tests.support.fake_node import first_map
 from tests.support.page_events import event
+from tests.support.statuses import address_status
 
 pytestmark = pytest.mark.real_clock
 
 IDLE = {"is_answering": False, "unanswered_clients": 0, "silent_clients": 0}
 FIT = {"clients": {}, "fitness": "healthy", "traffic": IDLE}
-HOLDS = {"address": {"state": "announced", "epoch": 1, "problem": None}}
-FAILS_TO_ANNOUNCE = {"address": {"state": "failed", "epoch": 1, "problem": "403"}}
+HOLDS = {"address": address_status()}
+FAILS_TO_ANNOUNCE = {"address": address_status("failed", problem="403")}
 ANSWERS = {"traffic": IDLE | {"is_answering": True}}
 LINES_OF_NUMBERS = """[...document.querySelectorAll('#clients .endpoint span span')].map((number) => {
     const range = new Range();
