@@ -95,14 +95,14 @@ def test_a_client_cannot_widen_its_own_access(net, mode):
     assert reached(net, own) == [UNLISTED[6]]
 
 
-def test_a_restarted_gateway_enforces_networks_again(net):
+def test_a_stopped_gateway_keeps_enforcing_networks(net):
     net.start(**KEYS, mode="floating")
     _, standby = net.holder_and_standby()
     own = connect(net, command(net, "add", "contractor"))
     command(net, "client-settings", "--network", UNLISTED[4])
     os.kill(net.nodes.pids()[standby], signal.SIGTERM)
     asyncio.run(net.nodes.wait_ended(standby, PATIENCE_S))
-    assert " pref 3 " not in net.machines[standby].sh("tc filter show dev wg0 ingress")
+    assert " pref 3 " in net.machines[standby].sh("tc filter show dev wg0 ingress")
     net.nodes.start(standby)
     net.wait_until_proven()
     net.move_to(standby)
