@@ -127,7 +127,7 @@ class FakeServer(Server):
 
     @property
     def host(self):
-        raise NotImplementedError
+        raise AssertionError("an exemption is judged without a host")
 
     def _opened(self, watched):
         return {}

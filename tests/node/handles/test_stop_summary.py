@@ -38,7 +38,7 @@ async def test_each_callback_that_fails_during_the_stop_may_have_lost_a_value(be
 @pytest.mark.parametrize("count", [2, 3, 4])
 async def test_a_callback_that_never_starts_counts_as_skipped_even_without_a_veto(count, caplog):
     def block_the_loop(_):
-        time.sleep(dispatch.RELEASE_MAX_S + 1)
+        time.sleep(dispatch.RELEASE_MAX_S + 1)  # This is the fault, and it passes on the virtual clock.
 
     async with servers(1, on_release=block_the_loop, release_veto=False) as (server,):
         for number in range(count):
