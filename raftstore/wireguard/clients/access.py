@@ -1,4 +1,12 @@
-"""A client's access list: the only destinations that the gateways let it reach. Without a list it is not restricted."""
+"""A client's access list: the only destinations that the gateways let it reach. Without a list it is not restricted.
+
+A list can also exclude networks, which are written like `!10.0.0.0/24`. A destination inside an excluded network is
+reachable only through an entry that lies within that network. Every list excludes the clients' ranges in this way. Port
+53 of the DNS servers always passes.
+
+An exclusion is one of the list's texts, and not a field of its own. A release that knows no exclusions would ignore a
+field, but it cannot read that text. So it does not serve such a client.
+"""
 
 import re
 from collections.abc import Iterable
@@ -13,6 +21,7 @@ ACCESS_RULES_MAX = 16  # The destinations in one WireGuard client's access list.
 # The distinct access lists in a cluster. Any number of clients can share one. One more raises InvalidArgument, because
 # each is a chain that every check of a gateway's firewall has to read.
 ACCESS_LISTS_MAX = 256
+EXCLUDED = "!"  # precedes an excluded network
 ICMP = "icmp"
 PORT_PROTOCOLS = {"tcp": 6, "udp": 17}  # with their numbers
 
@@ -30,14 +39,17 @@ _RULE = re.compile(
 
 
 class AccessRule(NamedTuple):
-    """One destination. Ports without a protocol mean both TCP and UDP."""
+    """One destination, or an excluded network. Ports without a protocol mean both TCP and UDP."""
 
     network: IPv4Network | IPv6Network
     ports: range | None = None
     protocol: str | None = None
+    is_excluded: bool = False  # Then it has neither ports nor a protocol.
 
     def __str__(self) -> str:
         place = str(self.network.network_address if self.network.num_addresses == 1 else self.network)
+        if self.is_excluded:
+            return EXCLUDED + place
         if self.network.version == 6 and (self.ports or self.protocol):
             place = f"[{place}]"
         return place + (f":{self.port_text}" if self.ports else "") + (f"/{self.protocol}" if self.protocol else "")
@@ -61,16 +73,21 @@ def _usual_list(texts: tuple[str, ...]) -> tuple[str, ...]:
     if len(rules) > ACCESS_RULES_MAX:
         problem = f"the list has {len(rules)} destinations, and the limit is {ACCESS_RULES_MAX}"
         raise InvalidArgument("allow", f"{problem}; use larger networks, or ranges of ports")
-    return tuple(map(str, sorted(rules, key=lambda rule: (rule.network.version, rule.network, str(rule)))))
+    return tuple(map(str, sorted(rules, key=_position)))
+
+
+def _position(rule: AccessRule) -> tuple[bool, int, IPv4Network | IPv6Network, str]:
+    return rule.is_excluded, rule.network.version, rule.network, str(rule)
 
 
 def read_rule(text: str) -> AccessRule:
-    """Read a destination. Raises ValueError for anything that could allow more than its writer meant."""
-    found = _RULE.fullmatch(text.lower())
+    """Read an entry of a list. Raises ValueError for anything that could allow more than its writer meant."""
+    found = _RULE.fullmatch(text.lower().removeprefix(EXCLUDED))
     if found is None:
         raise ValueError(f"{text!r} is not an IP address or a network with an optional port; {_FORMS}")
     try:
-        return _rule(found)
+        rule = _rule(found)
+        return _exclusion(rule) if text.startswith(EXCLUDED) else rule
     except ValueError as problem:
         raise ValueError(f"{text!r} cannot be used, because {problem}") from None
 
@@ -86,6 +103,12 @@ def _rule(found: re.Match[str]) -> AccessRule:
         raise ValueError("ICMP has no ports")
     place = (found["plain"] or found["bracketed"] or found["bare"]) + (found["length"] or "")
     return AccessRule(_network(place), ports, protocol)
+
+
+def _exclusion(rule: AccessRule) -> AccessRule:
+    if rule.ports or rule.protocol:
+        raise ValueError("only whole addresses and networks can be excluded; then allow the ports that are needed")
+    return rule._replace(is_excluded=True)
 
 
 def _ports(first: int, last: int) -> range:

@@ -217,11 +217,14 @@ def _definition(settings: WireguardTable, lists: Lists, dns: Collection[Address]
 
 
 def _chain(rules: Collection[AccessRule], ranges: Collection[Network]) -> Iterator[str]:
-    """Yield the rules for one list. A destination covers other clients only if it lies within their range."""
-    among_clients = [rule for rule in rules if any(covers(clients, rule.network) for clients in ranges)]
-    yield from _passing(among_clients)
-    yield from (f"{_destination(clients)} drop" for clients in ranges)
-    yield from _passing([rule for rule in rules if rule not in among_clients])
+    """Yield the rules for one list. Only a destination within an excluded network opens any part of it."""
+    excluded = [*ranges, *(rule.network for rule in rules if rule.is_excluded)]
+    left = [rule for rule in rules if not rule.is_excluded]
+    for network in sorted(excluded, key=lambda each: -each.prefixlen):
+        yield from _passing([rule for rule in left if covers(network, rule.network)])
+        yield f"{_destination(network)} drop"
+        left = [rule for rule in left if not covers(network, rule.network)]
+    yield from _passing(left)
     yield "drop"
 
 
