@@ -13,8 +13,8 @@ so all are dropped except DNS and NTP, which providers serve at the same address
 
 import re
 import socket
-from collections.abc import Collection, Iterator, Sequence
-from ipaddress import collapse_addresses, ip_network
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from ipaddress import IPv6Network, collapse_addresses, ip_network
 from typing import Any
 
 from raftstore.config import WireguardTable
@@ -24,7 +24,7 @@ from raftstore.system.classic_bpf import Bytes, Instruction, Rule, as_bytecode, 
 from raftstore.system.programs import CommandError, run
 from raftstore.wireguard.kernel.destinations import configured_destinations
 from raftstore.wireguard.kernel.probe_peer import DROP, GO_ON, LAYOUTS
-from raftstore.wireguard.kernel.state import EVERYWHERE, MARK, Network, number_of
+from raftstore.wireguard.kernel.state import EVERYWHERE, MARK, Network, covers, number_of
 
 METADATA_SERVICES = (
     "169.254.169.254",  # most providers
@@ -33,12 +33,15 @@ METADATA_SERVICES = (
     "fd20:ce::254",  # Google
     "fd00:c1::a9fe:a9fe",  # Oracle
     "fd00:a9fe:a9fe::1",  # Linode
-    "169.254.42.42",  # Scaleway. Its fd00:42::42 is left out, because many private networks use that prefix.
+    "169.254.42.42",  # Scaleway
     "100.100.100.200",  # Alibaba
 )
+# Many private networks use the prefix of this one, so it is blocked only if none of the operator's own covers it.
+SCALEWAY_IPV6 = IPv6Network("fd00:42::42")
 # More networks get more filters, because the kernel may refuse to delete a filter that is larger than one page.
 NETWORKS_PER_FILTER = 24
 
+_PRIVATE_IPV6_BITS = 8  # fd00::/8 stands for all private networks, and so is nobody's own.
 _PRIORITY = 3  # after the gate and the filter for probes
 _HANDLES = range(MARK << 24, (MARK + 1) << 24)
 _LISTED = re.compile(rf" pref {_PRIORITY} bpf .*?handle (0x\w+) .*bytecode '([^']*)'")
@@ -110,18 +113,24 @@ def _bytecodes(allowed: Collection[Network]) -> dict[str, None]:
         if networks != [everywhere]:
             outermost = _folded(networks, programs)
             programs.append(_program(everywhere, outermost))
+    if not any(network.prefixlen > _PRIVATE_IPV6_BITS and covers(network, SCALEWAY_IPV6) for network in allowed):
+        programs.append(_blocking([SCALEWAY_IPV6]))
     return dict.fromkeys([*map(as_bytecode, programs), _metadata_filter()])
 
 
 def _metadata_filter() -> str:
-    return as_bytecode(compile_rules(_metadata_rules(), otherwise=GO_ON))
+    return as_bytecode(_blocking(map(ip_network, METADATA_SERVICES)))
 
 
-def _metadata_rules() -> Iterator[Rule]:
+def _blocking(services: Iterable[Network]) -> Program:
+    return compile_rules(_metadata_rules(services), otherwise=GO_ON)
+
+
+def _metadata_rules(services: Iterable[Network]) -> Iterator[Rule]:
     for layout in LAYOUTS.values():
         for protocol, port in _DNS_AND_NTP:
             yield Rule([*layout.carries(protocol), Bytes(layout.body + 2, port.to_bytes(2))], GO_ON)
-    for service in map(ip_network, METADATA_SERVICES):
+    for service in services:
         yield Rule([LAYOUTS[service.version].is_version, *_is_for(service)], DROP)
 
 

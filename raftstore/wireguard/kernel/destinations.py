@@ -1,5 +1,7 @@
 """Decides where clients may send packets. A client can edit its AllowedIPs, so its file restricts nothing.
 
+The networks are not merged, because the narrower ones tell the operator's own ranges from a metadata service.
+
 The result covers all that any client's file lists. It depends on no client's identity, so a takeover changes nothing.
 """
 
@@ -20,10 +22,9 @@ from raftstore.wireguard.kernel.surroundings import Surroundings
 
 def configured_destinations(settings: WireguardTable) -> frozenset[Network]:
     """Return what cluster.conf allows. Without `networks`, that is everything."""
-    if not settings.networks:
-        return frozenset(EVERYWHERE.values())
+    networks = with_ipv6(settings.networks) or EVERYWHERE.values()
     in_tunnel = map(ip_network, (*settings.clients, *settings.tunnel_addresses))
-    return frozenset((*in_tunnel, *with_ipv6(settings.networks), *dns_servers(settings.dns)))
+    return frozenset((*in_tunnel, *networks, *dns_servers(settings.dns)))
 
 
 def dns_beyond_networks(settings: WireguardTable) -> list[Network]:
@@ -36,10 +37,7 @@ def allowed_destinations(
     settings: WireguardTable, file_settings: bytes | None, clients: Iterable[Prefixes], surroundings: Surroundings
 ) -> frozenset[Network]:
     """Return what cluster.conf allows, together with the stored settings for client files, and these clients."""
-    configured = configured_destinations(settings)
-    if configured.issuperset(EVERYWHERE.values()):
-        return configured
-    return configured.union(_stored(file_settings), _of_clients(settings, clients, surroundings))
+    return configured_destinations(settings).union(_stored(file_settings), _of_clients(settings, clients, surroundings))
 
 
 def _stored(file_settings: bytes | None) -> Iterator[Network]:

@@ -25,7 +25,7 @@ from raftstore.wireguard.probe.packets import datagram
 pytestmark = pytest.mark.real_clock
 
 SOURCES = {4: ip_address("10.20.128.1"), 6: ip_address("fd02::8:1")}
-METADATA = ("169.254.169.254", "168.63.129.16", "fd00:ec2::254", "fd20:ce::254")
+METADATA = ("169.254.169.254", "168.63.129.16", "fd00:ec2::254", "fd20:ce::254", "fd00:42::42")
 LAN = ("10.20.0.0/16",)
 SHOW = "tc filter show dev wg0 ingress"
 
@@ -56,7 +56,7 @@ def allow(gateway, networks):
     gateway.host.inside(lambda: gateway.path._path.destinations.allow(frozenset(map(ip_network, networks))))
 
 
-@pytest.mark.parametrize("networks", [(), ("0.0.0.0/0",), METADATA], ids=["none", "all", "listed"])
+@pytest.mark.parametrize("networks", [(), ("0.0.0.0/0",), (*METADATA[:-1], "fd00::/8")], ids=["none", "all", "listed"])
 def test_only_dns_and_ntp_reach_a_metadata_service(lone, networks):
     lone.first.start(networks=networks)
     protocols = (socket.IPPROTO_TCP, socket.IPPROTO_UDP)
@@ -73,9 +73,32 @@ def test_only_dns_and_ntp_reach_a_metadata_service(lone, networks):
     assert passing(lone.first, [*dns, *ntp, *others, with_options, fragment, with_extension_header]) == dns + ntp
 
 
-def test_no_host_in_a_popular_private_range_counts_as_a_metadata_service(lone):
-    lone.first.start(networks=("fd00:42::/64",))
-    assert reachable(lone.first, "fd00:42::42") == ["fd00:42::42"]
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"networks": ("fd00:42::/64",)},
+        {"networks": ("0.0.0.0/0", "fd00:42::/48")},
+        {"networks": ("0.0.0.0/0",), "dns": ("fd00:42::42",)},
+        {"clients": ("fd00:42::/112",)},
+    ],
+)
+def test_a_host_in_the_operators_own_range_is_no_metadata_service(lone, keys):
+    lone.first.start(**keys)
+    assert reachable(lone.first, "fd00:42::42", "fd00:ec2::254") == ["fd00:42::42"]
+
+
+def test_a_site_in_a_full_tunnel_may_have_the_address_of_a_metadata_service(lone):
+    gateway = lone.first
+    gateway.start(networks=("0.0.0.0/0",))
+
+    def tell(site):
+        entry = ClientEntry(public_key(new_key()), ("10.20.128.2",), SERVER, networks=(site,))
+        gateway.path.clients = {entry.key: entry.pack()}
+        gateway.run(gateway.path._guard.review())
+        return reachable(gateway, "fd00:42::42")
+
+    assert tell("fd00:42::/64") == ["fd00:42::42"]
+    assert tell("fd00:43::/64") == []
 
 
 @pytest.mark.parametrize(
