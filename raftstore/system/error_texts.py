@@ -29,6 +29,7 @@ PORT_IN_USE = ("Address already in use",)  # `ip link set up` reports it too, be
 
 # nft
 NOT_IN_NFTABLES = ("No such file or directory", "not supported")  # The kernel lacks a module.
+NFT_CRASHES = ("An old `nft` crashes on the sets of a newer `nft`",)  # It says nothing, so `programs.run` adds this.
 
 # ip -batch
 BATCH_LINE_FAILED = "Command failed"  # the prefix of a line that follows the real error and only gives its location

@@ -88,6 +88,8 @@ def run(*command: str, text: str = "", ignore: Sequence[str] = (), within: Seque
         )
     except subprocess.TimeoutExpired:
         raise NotReadyYet(f"`{shown}` did not finish within {COMMAND_TIMEOUT_S:.0f} seconds") from None
+    if done.returncode < 0:
+        raise CommandError(f"`{shown}` {_why_killed(command[0], -done.returncode)}")
     lines = [line for line in done.stderr.splitlines() if line.strip()]
     said = [line for line in lines if not line.startswith(error_texts.BATCH_LINE_FAILED)]
     problems = [line for line in said if not error_texts.says(line, ignore)]
@@ -97,6 +99,14 @@ def run(*command: str, text: str = "", ignore: Sequence[str] = (), within: Seque
     if error_texts.says(problem, error_texts.NO_PERMISSION):
         problem += "; run this as root, or with CAP_NET_ADMIN and CAP_NET_RAW"
     raise CommandError(f"`{shown}` failed: {problem}")
+
+
+def _why_killed(program: str, number: int) -> str:
+    """From 1.1.2 on, nftables describes a set in a way that crashes older releases, whichever table they work on."""
+    killed = f"was killed by a signal ({signal.strsignal(number)})"
+    if program == "nft" and number == signal.SIGSEGV:
+        return f"{killed}. {error_texts.NFT_CRASHES[0]}, so upgrade nftables here, or the container's image"
+    return killed
 
 
 def call_in_child(function: Callable[..., object], *arguments: object) -> Any:

@@ -119,6 +119,17 @@ def test_rules_that_cannot_be_read_stop_no_gateway(lone, tmp_path, monkeypatch):
     assert "cannot be read" in finding.problem
 
 
+@pytest.mark.parametrize(("masquerade", "impact"), [(True, Impact.WARNS), (False, Impact.NOTE)])
+def test_a_crashing_nft_is_explained_before_the_nat_needs_it(lone, tmp_path, monkeypatch, masquerade, impact):
+    lone.first.start(masquerade=masquerade)
+    (tmp_path / "nft").write_text("#!/bin/sh\nulimit -c 0; kill -SEGV $$\n")
+    (tmp_path / "nft").chmod(0o700)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    [finding] = lone.first.host.inside(lambda: inspection.check_firewall(lone.first.settings))
+    assert finding.severity is impact
+    assert re.search("was killed by a signal .Segmentation fault.*newer `nft`", finding.problem)
+
+
 ANSWERS = "ct state established,related accept"
 BOTH = "iifname wg0 accept; oifname wg0 accept"
 CHAINS = {

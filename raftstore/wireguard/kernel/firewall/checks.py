@@ -7,6 +7,7 @@ from typing import Any
 
 from raftstore.config import WireguardTable
 from raftstore.config.tables import FLOATING
+from raftstore.system import error_texts
 from raftstore.system.firewall.listing import IN_PROCESS_MAX_CHARS, UNREADABLE, Drop, Listing, find_drop
 from raftstore.system.firewall.model import Packet, RuleTable
 from raftstore.system.programs import CommandError, call_in_child
@@ -26,15 +27,23 @@ def firewall_findings(
     A table that appears to drop one of the `passed` packets has been misread, and is ignored.
     """
     if listing.size <= IN_PROCESS_MAX_CHARS:
-        return _judge(listing, settings, exits, passed)
+        found = _judge(listing.texts, settings, exits, passed)
+    else:
+        found = _judge_in_child(listing.texts, settings, exits, passed)
+    if settings.masquerade and error_texts.says(listing.unread, error_texts.NFT_CRASHES):
+        return [*found, Finding(Impact.WARNS, listing.unread, "until then, NAT is lost at the firewall's next reload")]
+    return found + unread_findings(listing.unread)
+
+
+def _judge_in_child(
+    texts: list[tuple[int, str]], settings: WireguardTable, exits: Collection[str], passed: Collection[Packet]
+) -> list[Finding]:
     packets = [{**one._asdict(), "source": str(one.source), "destination": str(one.destination)} for one in passed]
     try:
-        found = call_in_child(_judge_json, listing.texts, asdict(settings), list(exits), packets)
+        found = call_in_child(_judge_json, texts, asdict(settings), list(exits), packets)
     except CommandError as problem:
         return unread_findings(str(problem) or repr(problem))
-    return [Finding(Impact(severity), problem, remedy) for severity, problem, remedy in found] + unread_findings(
-        listing.unread
-    )
+    return [Finding(Impact(severity), problem, remedy) for severity, problem, remedy in found]
 
 
 def _judge_json(
@@ -44,14 +53,14 @@ def _judge_json(
     keys = {key: tuple(value) if isinstance(value, list) else value for key, value in keys.items()}
     for packet in packets:
         packet.update(source=ip_network(packet["source"]), destination=ip_network(packet["destination"]))
-    found = _judge(Listing(texts), WireguardTable(**keys), exits, [Packet(**packet) for packet in packets])
+    found = _judge(texts, WireguardTable(**keys), exits, [Packet(**packet) for packet in packets])
     return [(finding.severity.value, finding.problem, finding.remedy) for finding in found]
 
 
 def _judge(
-    listing: Listing, settings: WireguardTable, exits: Collection[str], passed: Collection[Packet]
+    texts: list[tuple[int, str]], settings: WireguardTable, exits: Collection[str], passed: Collection[Packet]
 ) -> list[Finding]:
-    tables, unread = listing.parse()
+    tables, unread = Listing(texts).parse()
     return findings_of(tables, settings, exits, passed) + unread_findings(unread)
 
 
