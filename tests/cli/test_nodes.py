@@ -56,7 +56,8 @@ def test_status_names_the_command_for_the_sessions_of_a_dead_node(cluster: FakeC
     rows = [row | {"sessions": 0} for row in cluster.nodes["vpn-1"].status()["nodes"]]
     cluster.nodes["vpn-1"].extra_status = {"nodes": rows}
     result = cluster.run("status")
-    assert (result.exit_code, result.stdout.splitlines()[-1]) == (6, "vpn-3 is gone. Start it again.")
+    advice = "vpn-3 is gone. Start it again on its machine: raftstore run --node vpn-3"
+    assert (result.exit_code, result.stdout.splitlines()[-1]) == (6, advice)
 
 
 def test_a_node_may_be_serving_although_it_is_unreachable_from_here(cluster: FakeCluster) -> None:

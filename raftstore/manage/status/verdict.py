@@ -416,6 +416,7 @@ def _node_problems(views: Views, config: ClusterConfig | None) -> Iterator[Probl
     def urgency(row: Row) -> tuple[bool, int]:
         return row.state == GONE or row.node in stranded, row.sessions or 0
 
+    as_service = config is not None and runs_as_services(config)
     for row in sorted(affected, key=urgency, reverse=True):
         if row.node in stranded:
             yield _needs_failover(stranded[row.node], "is cut off from the majority", best)
@@ -427,9 +428,9 @@ def _node_problems(views: Views, config: ClusterConfig | None) -> Iterator[Probl
         elif too_old := _about_old_release(row.node, views):
             yield Problem(Cause.NODE_NOT_READY, too_old)
         elif row.state in (NOT_STARTED, NO_ANSWER):
-            yield _needs_start(row, as_service=config is not None and runs_as_services(config))
+            yield _needs_start(row, as_service=as_service)
         else:
-            yield _about_node(row, views)
+            yield _about_node(row, views, as_service=as_service)
 
 
 def _stranded_lease(row: Row, best: Status) -> LeaseStatus | None:
@@ -494,18 +495,22 @@ def _may_be_shut_out(row: Row, statuses: Mapping[str, Status]) -> bool:
 
 def _needs_start(row: Row, *, as_service: bool) -> Problem:
     """Say how to start a node that has never run, or about which no other node knows anything."""
-    by_hand = f"raftstore run --node {row.node}"
+    start = _start_command(row.node, as_service=as_service)
     if row.state == NO_ANSWER:
         sentence = f"{row.node} does not answer. If it is not running, run this on its machine"
-        return Problem(Cause.NODE_AWAY, sentence, service_start(row.node) if as_service else by_hand)
+        return Problem(Cause.NODE_AWAY, sentence, start)
     sentence = f"{row.node} was added and never started"
     if as_service:
         install = f"sudo raftstore install {row.node}.bundle"
         return Problem(Cause.NODE_AWAY, f"{sentence}. Copy its bundle to its machine, and run this there", install)
-    return Problem(Cause.NODE_AWAY, f"{sentence}. Run this on its machine", by_hand)
+    return Problem(Cause.NODE_AWAY, f"{sentence}. Run this on its machine", start)
 
 
-def _about_node(row: Row, views: Views) -> Problem:
+def _start_command(node_id: str, *, as_service: bool) -> str:
+    return service_start(node_id) if as_service else f"raftstore run --node {node_id}"
+
+
+def _about_node(row: Row, views: Views, *, as_service: bool) -> Problem:
     """Explain why this node does not serve, in a cluster that has a majority."""
     view = views[row.node]
     best = best_of(views)
@@ -516,8 +521,9 @@ def _about_node(row: Row, views: Views) -> Problem:
         is_unfit = not isinstance(view, Unanswered) and view.get("trouble") is not None
         return Problem(Cause.GATEWAY_UNFIT if is_unfit else Cause.NODE_NOT_READY, why.rstrip("."))
     if lease is None or not lease["sessions"]:
-        sentences = (about_working_vpn(views), f"{row.node} is gone", "Start it again")
-        return Problem(Cause.NODE_AWAY, ". ".join(filter(None, sentences)))
+        sentences = (about_working_vpn(views), f"{row.node} is gone", "Start it again on its machine")
+        start = _start_command(row.node, as_service=as_service)
+        return Problem(Cause.NODE_AWAY, ". ".join(filter(None, sentences)), start)
     return _needs_failover(lease, "is gone", best)
 
 
