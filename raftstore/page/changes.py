@@ -157,7 +157,13 @@ async def _add(cluster: Cluster, order: Order, note: Progress) -> Result:
 async def _update(cluster: Cluster, order: Order, note: Progress) -> Result:
     expires_at = _expires_at(order)
     await set_wireguard_client(
-        cluster, order.name, label=order.label, expires_at=expires_at, allow=_allow(order), progress=note
+        cluster,
+        order.name,
+        label=order.label,
+        expires_at=expires_at,
+        allow=_allow(order),
+        exclude=None if order.allow is None else False,  # The field has the whole list.
+        progress=note,
     )
     return Result("done", f"Updated {order.name}.", expires_ms=_ms(expires_at))
 

@@ -28,8 +28,8 @@ from raftstore.members import ClusterMap
 from raftstore.node.gateway_api import Node
 from raftstore.system.programs import CommandError, NotReadyYet
 from raftstore.wireguard.clients.entry import printable
-from raftstore.wireguard.clients.file_settings import FILE_SETTINGS
 from raftstore.wireguard.clients.hosts import NamedHosts
+from raftstore.wireguard.clients.reach import REACH_KEYS
 from raftstore.wireguard.kernel.absent_clients import AbsencePlan, plan_absences
 from raftstore.wireguard.kernel.changes import ROUTING, CheckSchedule, KernelChanges
 from raftstore.wireguard.kernel.client_setup import Prefixes, prefixes_of
@@ -124,11 +124,11 @@ class EntryGuard:
         async with self._lock:
             machine = self._machine
             table = self._table()
-            file_settings = self._file_settings()
-            if self._judged != (machine, named, table, file_settings):
+            reach = self._stored_reach()
+            if self._judged != (machine, named, table, reach):
                 hosts = self._surroundings.hosts
-                await asyncio.to_thread(self._judge, machine, named, table, file_settings)
-                self._judged = (machine, named, table, file_settings)
+                await asyncio.to_thread(self._judge, machine, named, table, reach)
+                self._judged = (machine, named, table, reach)
                 if self._surroundings.hosts != hosts:
                     self._stragglers_until_s = self._checked_s + CARRY_MAX_S
                     self._reviews.repeat()
@@ -198,9 +198,11 @@ class EntryGuard:
             return self._node.cluster_map()
         return None
 
-    def _file_settings(self) -> bytes | None:
+    def _stored_reach(self) -> Table | None:
+        """Return None for a node that is not running, because cluster.conf alone may allow more than the cluster."""
         with contextlib.suppress(Unavailable):
-            return self._node.table().entries.get(FILE_SETTINGS)
+            entries = self._node.table().entries
+            return {key: entries[key] for key in REACH_KEYS if key in entries}
         return None
 
     async def _read_machine(self) -> None:
@@ -210,7 +212,7 @@ class EntryGuard:
                 self._machine = machine
 
     def _judge(
-        self, read: Topology | None, named: Mapping[Address, str], table: Table | None, file_settings: bytes | None
+        self, read: Topology | None, named: Mapping[Address, str], table: Table | None, reach: Table | None
     ) -> None:
         """Decide which clients' addresses and networks are safe to route.
 
@@ -223,8 +225,8 @@ class EntryGuard:
         sites = {a.network_address: c.networks for c in self._clients.values() if c.networks for a in c.addresses}
         # Without the table, any next hop may be a site, unless it leads to a node or to the Internet.
         self._surroundings = Surroundings(self._settings, machine, named, machine.routers if table is None else sites)
-        if table is not None:
-            allowed = allowed_destinations(self._settings, file_settings, self._clients.values(), self._surroundings)
+        if table is not None and reach is not None:
+            allowed = allowed_destinations(self._settings, reach, self._clients.values(), self._surroundings)
             if allowed != self._destinations:  # Keeping the same object makes the comparison in `follow` cheap.
                 self._destinations = allowed
         if read is not None and table is not None:

@@ -1,8 +1,12 @@
 """`raftstore wireguard client-settings` changes the files of all clients, wherever they are printed."""
 
+from ipaddress import ip_network
+
 import pytest
 
-from raftstore.wireguard.clients.file_settings import FILE_SETTINGS
+from raftstore.config import ClusterConfig
+from raftstore.wireguard.clients.file_settings import FILE_SETTINGS, NETWORKS
+from raftstore.wireguard.clients.reach import enforced_networks
 from tests.cli.wireguard_rig import table, value
 from tests.support.fake_cluster import cli
 
@@ -54,8 +58,53 @@ def test_values_persist_until_they_are_cleared_or_reset(gateways, first_file):
     assert shown(gateways) == first_file and FILE_SETTINGS not in table(gateways)
 
 
+def store(gateways, changes):
+    node = gateways.nodes["vpn-1"]
+    gateways.on_loop(node.change_table(node.shared_table.version, changes))
+
+
+def enforced(gateways, *options):
+    return settings(gateways, *options)["enforced_networks"]
+
+
+def test_networks_replace_those_of_cluster_conf_until_a_reset(gateways):
+    narrowed = gateways.run("wireguard", "client-settings", "--network", "10.0.0.16/28")
+    assert "block the rest of 10.0.0.0/24 at once" in narrowed.stderr
+    assert enforced(gateways, "--dns", "10.0.0.53") == ["10.0.0.16/28", "10.0.0.53/32"]
+    assert enforced(gateways, "--network", "", "--dns", "") == []
+    assert "can now reach all of 10.0.0.0/24" in gateways.run("wireguard", "client-settings", "--reset").stderr
+    assert table(gateways) == {}
+
+
+def test_networks_that_were_stored_below_level_6_keep_adding_to_cluster_conf(gateways):
+    both = ["10.0.0.0/24", "10.7.0.0/16"]
+    gateways.maps.append(gateways.maps[-1]._replace(level=5))
+    early = gateways.run("wireguard", "client-settings", "--network", "10.7.0.0/16")
+    assert "can reach all of 10.0.0.0/24. Blocking the rest needs protocol level 6" in early.stderr
+    gateways.maps.append(gateways.maps[-1]._replace(level=6))
+    assert enforced(gateways) == enforced(gateways, "--mtu", "1380") == both
+    assert "--network blocks the rest" in gateways.run("wireguard", "client-settings").stderr
+    assert enforced(gateways, "--network", "10.7.0.0/16") == both[1:]
+
+
+@pytest.mark.parametrize("value", [b"", b"[]", b"{}", b"\xff", b'{"networks": null}', b'{"networks": ["everything"]}'])
+def test_a_damaged_value_does_not_widen_access(gateways, value):
+    settings(gateways, "--network", "10.0.0.16/28")
+    sound = table(gateways)
+    wireguard = ClusterConfig.load(gateways.path).wireguard
+    for key in (NETWORKS, FILE_SETTINGS):
+        assert enforced_networks(wireguard, sound | {key: value}) == [ip_network("10.0.0.16/28")]
+    assert enforced_networks(wireguard, dict.fromkeys(sound, value)) == []
+
+
+def test_a_reset_by_the_last_release_does_not_widen_access(gateways):
+    settings(gateways, "--network", "10.0.0.16/28")
+    store(gateways, {FILE_SETTINGS: None})
+    assert enforced(gateways) == enforced(gateways, "--mtu", "1380") == ["10.0.0.16/28"]
+
+
 def test_it_reports_settings_that_the_gateways_do_not_follow(gateways):
-    assert gateways.run("wireguard", "client-settings", "--network", "10.0.0.0/25").stderr == ""
+    assert gateways.run("wireguard", "client-settings", "--network", "10.0.0.0/24").stderr == ""
     output = gateways.run(
         "wireguard", "client-settings", "--network", "10.0.0.0/25,10.7.0.0/16", "--mtu", "1300"
     ).stderr

@@ -25,6 +25,7 @@ KEYS = {
     "networks": list(SERVERS.values()),
     "masquerade": True,
 }
+LISTED = ",".join(SERVERS.values())
 UNLISTED = {4: "192.0.2.81", 6: "2001:db8::81"}
 
 
@@ -83,9 +84,9 @@ def test_a_client_cannot_widen_its_own_access(net, mode):
     own = connect(net, command(net, "add", "contractor"))
     assert reached(net, own) == []
 
-    command(net, "client-settings", "--network", UNLISTED[4])
+    command(net, "client-settings", "--network", f"{LISTED},{UNLISTED[4]}")
     net.wait(lambda: reached(net, own) == [UNLISTED[4]])
-    command(net, "client-settings", "--network", "", "--dns", UNLISTED[6])
+    command(net, "client-settings", "--network", LISTED, "--dns", UNLISTED[6])
     net.wait(lambda: reached(net, own) == [UNLISTED[6]])
 
     [owner] = [name for name in net.machines if net.status_of(name)["client_counts"]["connected"]]
@@ -99,7 +100,7 @@ def test_a_stopped_gateway_keeps_enforcing_networks(net):
     net.start(**KEYS, mode="floating")
     _, standby = net.holder_and_standby()
     own = connect(net, command(net, "add", "contractor"))
-    command(net, "client-settings", "--network", UNLISTED[4])
+    command(net, "client-settings", "--network", f"{LISTED},{UNLISTED[4]}")
     os.kill(net.nodes.pids()[standby], signal.SIGTERM)
     asyncio.run(net.nodes.wait_ended(standby, PATIENCE_S))
     assert " pref 3 " in net.machines[standby].sh("tc filter show dev wg0 ingress")
@@ -107,6 +108,26 @@ def test_a_stopped_gateway_keeps_enforcing_networks(net):
     net.wait_until_proven()
     net.move_to(standby)
     assert reached(net, own) == [UNLISTED[4]]
+
+
+def test_narrowed_networks_hold_at_a_gateway_that_was_down_meanwhile(net):
+    net.start(**KEYS | {"networks": [*SERVERS.values(), *UNLISTED.values()]}, mode="floating")
+    _, standby = net.holder_and_standby()
+    own = connect(net, command(net, "add", "contractor"))
+    assert reached(net, own) == list(UNLISTED.values())
+    net.nodes.kill(standby)
+    command(net, "client-settings", "--network", LISTED)
+    net.wait(lambda: reached(net, own) == [])
+    net.nodes.start(standby)
+    net.wait_until_proven()
+    net.move_to(standby)
+    assert reached(net, own) == []
+
+    filters = partial(net.machines[standby].sh, "tc filter show dev wg0 ingress pref 3")
+    narrow = filters()
+    os.kill(net.nodes.pids()[standby], signal.SIGTERM)
+    asyncio.run(net.nodes.wait_ended(standby, PATIENCE_S))
+    assert filters() == narrow
 
 
 def test_a_stolen_file_stays_useless(net):

@@ -33,7 +33,7 @@ def set_client(target: Target, name: str, change: ClientChange, output: ClientOu
         draft = asyncio.run(draft_change(target, name, change))
         if is_own and draft.earlier_expiry:
             _ask(name, f"This cuts you off at {format_time(draft.earlier_expiry * 1_000)}.")
-        if draft.interrupts and not draft.changed.configuration and "allow" in change.fields:
+        if draft.interrupts and not draft.changed.configuration and change.access is not None:
             _ask(name, "This interrupts its tunnel, and changes what you may reach through it.")
         elif shows_key or draft.interrupts:
             _deliver_and_apply(target, change, draft, output, asks=is_own)

@@ -23,17 +23,17 @@ from raftstore.config.tables import FLOATING
 from raftstore.manage.wireguard.changing import client_change
 from raftstore.manage.wireguard.clients import (
     add_wireguard_client,
+    client_with_configuration,
     disable_wireguard_client,
     enable_wireguard_client,
     remove_wireguard_client,
-    show_wireguard_client,
 )
 from raftstore.manage.wireguard.expired import enable_wireguard_clients_expired_early, remove_expired_wireguard_clients
 from raftstore.manage.wireguard.listing import list_wireguard_clients
 from raftstore.manage.wireguard.moves import move_wireguard_address, move_wireguard_client
 from raftstore.system.time_options import ComingTime, Duration
 from raftstore.system.wording import counted
-from raftstore.wireguard.clients.entry import KEEPALIVE_S_MAX
+from raftstore.wireguard.clients.entry import KEEPALIVE_S_MAX, printable
 from raftstore.wireguard.server_files.reading import read_key_file
 
 
@@ -120,6 +120,12 @@ def _client_options(removable: type[click.Option]) -> Option:
             metavar="DESTINATION",
             help="Let it reach only this and DNS, such as 10.0.0.20:443/tcp or 10.0.1.0/24. May be repeated.",
         ),
+        click.option(
+            "--exclude",
+            multiple=True,
+            metavar="CIDR",
+            help="Take this network out of the larger ones in --allow. May be repeated.",
+        ),
     )
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
@@ -150,6 +156,7 @@ def add(
     keepalive: int | None,
     expires: int | None,
     allow: tuple[str, ...],
+    exclude: tuple[str, ...],
 ) -> None:
     """Add a client, and print or save its WireGuard configuration.
 
@@ -175,6 +182,7 @@ def add(
         keepalive=keepalive,
         expires_at=expires,
         allow=allow or None,
+        exclude=exclude or None,
         progress=print_progress,
     )
     with client_output(target.output, qr=qr, path=path, has_new_key=not public_key) as output:
@@ -188,7 +196,8 @@ def add(
     "--new-key", is_flag=True, help="Replace its key pair, and any preshared key. Its old file stops working."
 )
 @click.option("--no-preshared-key", is_flag=True, help="Remove its preshared key.")
-@click.option("--unrestricted", is_flag=True, help="Remove the access list that --allow gave it.")
+@click.option("--no-exclusions", is_flag=True, help="Remove the exclusions from its access list.")
+@click.option("--unrestricted", is_flag=True, help="Remove its whole access list.")
 @yes_option
 @api_command
 def set_(
@@ -207,16 +216,18 @@ def set_(
     keepalive: int | None,
     expires: int | None,
     allow: tuple[str, ...],
+    exclude: tuple[str, ...],
     new_key: bool,
     no_preshared_key: bool,
+    no_exclusions: bool,
     unrestricted: bool,
     yes: bool,
 ) -> None:
     """Change a client, and print its configuration unless only its label, expiry date or access list changes.
 
-    Settings that you omit are kept. --address, --network and --allow replace all previous values, and "" clears any
-    value but --allow. A new label or date does not interrupt the tunnel. Any other change does, for up to
-    timing.lease_ttl_ms. A new date re-enables an expired client.
+    Settings that you omit are kept. --address, --network, --allow and --exclude replace all their previous values, and
+    "" clears any value but the last two. A new label or date does not interrupt the tunnel. Any other change does, for
+    up to timing.lease_ttl_ms. A new date re-enables an expired client.
 
     A new key is in its --file, or on the terminal, before it takes effect. A pipe gets it afterwards, also if the
     outcome is unknown. If you are logged in with SSH through this client, the command asks before it interrupts the
@@ -226,6 +237,7 @@ def set_(
       raftstore wireguard set alice --label "Alice's phone"
       raftstore wireguard set alice --new-key --qr
       raftstore wireguard set guest --expires 7d --allow 10.0.0.20:443/tcp
+      raftstore wireguard set guest --allow 0.0.0.0/0 --exclude 10.0.0.0/24
       raftstore wireguard set office --network 192.168.7.0/24 --endpoint ""
     """
     if qr and not new_key:
@@ -237,9 +249,12 @@ def set_(
     secret = _preshared_key(preshared_key, preshared_key_file)
     if secret and no_preshared_key:
         raise click.UsageError("Either give it a preshared key, or use --no-preshared-key.")
-    if allow and unrestricted:
-        raise click.UsageError("Use either --allow or --unrestricted.")
-    has_flag = secret or no_preshared_key or new_key or public_key or wanted or networks or allow or unrestricted
+    if (allow or exclude) and unrestricted:
+        raise click.UsageError(f"Use either {'--allow' if allow else '--exclude'} or --unrestricted.")
+    if exclude and no_exclusions:
+        raise click.UsageError("Use either --exclude or --no-exclusions.")
+    changes_list = allow or exclude or no_exclusions or unrestricted
+    has_flag = secret or no_preshared_key or new_key or public_key or wanted or networks or changes_list
     if not has_flag and all(value is None for value in (label, endpoint, keepalive, expires)):
         raise click.UsageError("Specify what to change, such as --label or --address.")
     change = client_change(
@@ -253,6 +268,7 @@ def set_(
         new_key=new_key,
         preshared_key=False if no_preshared_key else secret or None,
         allow=False if unrestricted else allow or None,
+        exclude=False if no_exclusions else exclude or None,
     )
     with client_output(target.output, qr=qr, path=path, has_new_key=new_key) as output:
         set_client(target, name, change, output, yes=yes)
@@ -300,10 +316,15 @@ def show_(target: Target, name: str) -> None:
     """Print a client's configuration without its private key.
 
     It reflects the current `client-settings` and sites. Printing a preshared key needs the gateways' key file.
+
+    An access list is not part of the configuration, so it follows on standard error.
     """
     make_stdout_private()
-    text = asyncio.run(show_wireguard_client(target, name))
-    show(target.output, {"client": name, "configuration": text}, text.rstrip("\n"))
+    entry, text = asyncio.run(client_with_configuration(target, name))
+    show(target.output, {"client": name, "configuration": text, "allow": entry.allow}, text.rstrip("\n"))
+    if entry.allow and target.output != "json":
+        allow = printable(", ".join(map(str, entry.allow)))
+        print_progress(f"Whatever AllowedIPs says, {name} is restricted to {allow}.")
 
 
 @wireguard.command()

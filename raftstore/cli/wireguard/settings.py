@@ -26,7 +26,7 @@ from raftstore.manage.wireguard.client_settings import wireguard_client_settings
     cls=MayBeEmpty,
     multiple=True,
     metavar="CIDR",
-    help="A network that clients route through the tunnel. May be repeated.",
+    help="A network that clients reach through the tunnel. All others are blocked. May be repeated.",
 )
 @click.option(
     "--mtu", cls=MayBeEmpty, type=int, metavar="BYTES", help="The clients' MTU. With 0, each client chooses its own."
@@ -48,8 +48,8 @@ def client_settings(
     first change the cluster stores all four values, and those in cluster.conf no longer apply to clients' files. No
     tunnel is interrupted. A change takes effect for a client when you update its file.
 
-    Clients can reach these networks and DNS servers, besides those in the gateways' cluster.conf. One that you remove
-    from both is blocked at once.
+    --network also replaces the networks of cluster.conf at the gateways, which block all others at once. With "",
+    clients reach only each other and the DNS servers. The row "enforced" shows what they reach besides each other.
 
     \b
       raftstore wireguard client-settings
@@ -69,6 +69,7 @@ def client_settings(
         "endpoint": settings.endpoint,
         "dns": ", ".join(settings.dns),
         "networks": ", ".join(settings.networks),
+        "enforced": ", ".join(settings.enforced_networks),
         "mtu": settings.mtu or None,
         "stored in": "the cluster" if settings.is_shared else target.config_path,
     }

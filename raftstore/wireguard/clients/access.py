@@ -17,7 +17,7 @@ from typing import NamedTuple
 from raftstore.config.typed_values import reading
 from raftstore.errors import InvalidArgument
 
-ACCESS_RULES_MAX = 16  # The destinations in one WireGuard client's access list. More raise InvalidArgument.
+ACCESS_RULES_MAX = 16  # The entries of one WireGuard client's access list. More raise InvalidArgument.
 # The distinct access lists in a cluster. Any number of clients can share one. One more raises InvalidArgument, because
 # each is a chain that every check of a gateway's firewall has to read.
 ACCESS_LISTS_MAX = 256
@@ -71,9 +71,18 @@ def _usual_list(texts: tuple[str, ...]) -> tuple[str, ...]:
     with reading("allow"):
         rules = set(map(read_rule, texts))
     if len(rules) > ACCESS_RULES_MAX:
-        problem = f"the list has {len(rules)} destinations, and the limit is {ACCESS_RULES_MAX}"
-        raise InvalidArgument("allow", f"{problem}; use larger networks, or ranges of ports")
+        problem = f"the list has {len(rules)} entries, and the limit is {ACCESS_RULES_MAX}"
+        remedy = f"allow a larger network and exclude parts of it, with --exclude or as {EXCLUDED}10.0.0.0/24"
+        raise InvalidArgument("allow", f"{problem}; {remedy}, or use ranges of ports")
+    if rules and all(rule.is_excluded for rule in rules):
+        remedy = "also allow what the client may reach, such as 0.0.0.0/0 for everything else"
+        raise InvalidArgument("allow", f"a list that only excludes would reach nothing; {remedy}")
     return tuple(map(str, sorted(rules, key=_position)))
+
+
+def is_exclusion(text: object) -> bool:
+    """Return whether this entry of a list excludes a network."""
+    return isinstance(text, str) and text.startswith(EXCLUDED)
 
 
 def _position(rule: AccessRule) -> tuple[bool, int, IPv4Network | IPv6Network, str]:
@@ -87,7 +96,7 @@ def read_rule(text: str) -> AccessRule:
         raise ValueError(f"{text!r} is not an IP address or a network with an optional port; {_FORMS}")
     try:
         rule = _rule(found)
-        return _exclusion(rule) if text.startswith(EXCLUDED) else rule
+        return _exclusion(rule) if is_exclusion(text) else rule
     except ValueError as problem:
         raise ValueError(f"{text!r} cannot be used, because {problem}") from None
 

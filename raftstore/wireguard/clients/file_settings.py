@@ -1,7 +1,7 @@
 """Settings for client files, kept in the shared table so that every machine writes the same files.
 
-They override the keys of the same name in [wireguard], but only in client files. Gateways only add their networks and
-DNS servers to what clients may reach.
+They override the keys of the same name in [wireguard], but only in client files. `reach.py` says how their networks
+and DNS servers affect what clients may reach.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -19,6 +19,7 @@ from raftstore.protocol.ops import TABLE_VALUE_BYTES_MAX
 from raftstore.system.programs import CommandError
 
 FILE_SETTINGS = "wireguard-files"  # the key in the shared table
+NETWORKS = "wireguard-networks"  # the key of the networks that replace those of cluster.conf at the gateways too
 FILE_KEYS = ("endpoint", "dns", "networks", "mtu")
 
 
@@ -32,7 +33,7 @@ def for_files(gateways: WireguardTable, entries: Mapping[str, bytes], **changes:
     if "mtu" in changes and (doubt := doubt_about_mtu(changed.mtu)):
         raise InvalidArgument("mtu", doubt)
     try:
-        stored = orjson.loads(entries.get(FILE_SETTINGS, b"{}"))
+        stored = orjson.loads(entries.get(FILE_SETTINGS, entries.get(NETWORKS, b"{}")))
         return _with_values(changed, {key: stored[key] for key in FILE_KEYS if key in stored.keys() - changes.keys()})
     except InvalidArgument as refusal:
         why = str(refusal).rstrip(".")
@@ -51,6 +52,11 @@ def pack_file_settings(settings: WireguardTable) -> bytes:
         problem = f"the settings would take {len(value)} bytes, and the limit is {TABLE_VALUE_BYTES_MAX}"
         raise InvalidArgument("networks", f"{problem}; use fewer and larger networks, or keep them in cluster.conf")
     return value
+
+
+def pack_networks(settings: WireguardTable) -> bytes:
+    """Return the value for `NETWORKS`."""
+    return orjson.dumps({"networks": settings.networks})
 
 
 def _with_values(gateways: WireguardTable, values: Mapping[str, Any]) -> WireguardTable:

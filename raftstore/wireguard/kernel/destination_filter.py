@@ -7,14 +7,12 @@ the gateway from answering ARP for its clients.
 A filter either drops a packet or leaves it to the next one, so their order does not matter. New filters are added
 before the old ones are removed. In between, a packet passes exactly if both sets allow it.
 
-A cloud's metadata service would take a client for the machine, and give it the machine's credentials. Its ports vary,
-so all are dropped except DNS and NTP, which providers serve at the same addresses.
+The filters also block the metadata services of clouds (`clients/metadata.py`).
 """
 
 import re
-import socket
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from ipaddress import IPv6Network, collapse_addresses, ip_network
+from ipaddress import collapse_addresses, ip_network
 from typing import Any
 
 from raftstore.config import WireguardTable
@@ -22,30 +20,17 @@ from raftstore.gate.order import show_filters
 from raftstore.system import error_texts
 from raftstore.system.classic_bpf import Bytes, Instruction, Rule, as_bytecode, compile_rules, only_if
 from raftstore.system.programs import CommandError, run
+from raftstore.wireguard.clients.metadata import DNS_AND_NTP, METADATA_SERVICES, SCALEWAY_IPV6, blocked_services
 from raftstore.wireguard.kernel.destinations import configured_destinations
 from raftstore.wireguard.kernel.probe_peer import DROP, GO_ON, LAYOUTS
-from raftstore.wireguard.kernel.state import EVERYWHERE, MARK, Network, covers, number_of
+from raftstore.wireguard.kernel.state import EVERYWHERE, MARK, Network, number_of
 
-METADATA_SERVICES = (
-    "169.254.169.254",  # most providers
-    "fd00:ec2::254",  # AWS
-    "168.63.129.16",  # Azure
-    "fd20:ce::254",  # Google
-    "fd00:c1::a9fe:a9fe",  # Oracle
-    "fd00:a9fe:a9fe::1",  # Linode
-    "169.254.42.42",  # Scaleway
-    "100.100.100.200",  # Alibaba
-)
-# Many private networks use the prefix of this one, so it is blocked only if none of the operator's own covers it.
-SCALEWAY_IPV6 = IPv6Network("fd00:42::42")
 # More networks get more filters, because the kernel may refuse to delete a filter that is larger than one page.
 NETWORKS_PER_FILTER = 24
 
-_PRIVATE_IPV6_BITS = 8  # fd00::/8 stands for all private networks, and so is nobody's own.
 _PRIORITY = 3  # after the gate and the filter for probes
 _HANDLES = range(MARK << 24, (MARK + 1) << 24)
 _LISTED = re.compile(rf" pref {_PRIORITY} bpf .*?handle (0x\w+) .*bytecode '([^']*)'")
-_DNS_AND_NTP = ((socket.IPPROTO_UDP, 53), (socket.IPPROTO_TCP, 53), (socket.IPPROTO_UDP, 123))
 
 Program = list[Instruction]
 
@@ -113,7 +98,7 @@ def _bytecodes(allowed: Collection[Network]) -> dict[str, None]:
         if networks != [everywhere]:
             outermost = _folded(networks, programs)
             programs.append(_program(everywhere, outermost))
-    if not any(network.prefixlen > _PRIVATE_IPV6_BITS and covers(network, SCALEWAY_IPV6) for network in allowed):
+    if SCALEWAY_IPV6 in blocked_services(allowed):
         programs.append(_blocking([SCALEWAY_IPV6]))
     return dict.fromkeys([*map(as_bytecode, programs), _metadata_filter()])
 
@@ -128,7 +113,7 @@ def _blocking(services: Iterable[Network]) -> Program:
 
 def _metadata_rules(services: Iterable[Network]) -> Iterator[Rule]:
     for layout in LAYOUTS.values():
-        for protocol, port in _DNS_AND_NTP:
+        for protocol, port in DNS_AND_NTP:
             yield Rule([*layout.carries(protocol), Bytes(layout.body + 2, port.to_bytes(2))], GO_ON)
     for service in services:
         yield Rule([LAYOUTS[service.version].is_version, *_is_for(service)], DROP)

@@ -5,26 +5,21 @@ The networks are not merged, because the narrower ones tell the operator's own r
 The result covers all that any client's file lists. It depends on no client's identity, so a takeover changes nothing.
 """
 
-from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from ipaddress import ip_network
 
-import orjson
-
 from raftstore.config import WireguardTable
 from raftstore.wireguard.clients.client_file import dns_servers
-from raftstore.wireguard.clients.full_tunnel import with_ipv6
+from raftstore.wireguard.clients.reach import common_destinations
 from raftstore.wireguard.kernel.client_setup import Prefixes
-from raftstore.wireguard.kernel.state import EVERYWHERE, Network
+from raftstore.wireguard.kernel.state import Network
 from raftstore.wireguard.kernel.surroundings import Surroundings
 
 
 def configured_destinations(settings: WireguardTable) -> frozenset[Network]:
     """Return what cluster.conf allows. Without `networks`, that is everything."""
-    networks = with_ipv6(settings.networks) or EVERYWHERE.values()
-    in_tunnel = map(ip_network, (*settings.clients, *settings.tunnel_addresses))
-    return frozenset((*in_tunnel, *networks, *dns_servers(settings.dns)))
+    return frozenset(common_destinations(settings, {}))
 
 
 def dns_beyond_networks(settings: WireguardTable) -> list[Network]:
@@ -34,18 +29,10 @@ def dns_beyond_networks(settings: WireguardTable) -> list[Network]:
 
 
 def allowed_destinations(
-    settings: WireguardTable, file_settings: bytes | None, clients: Iterable[Prefixes], surroundings: Surroundings
+    settings: WireguardTable, stored: Mapping[str, bytes], clients: Iterable[Prefixes], surroundings: Surroundings
 ) -> frozenset[Network]:
-    """Return what cluster.conf allows, together with the stored settings for client files, and these clients."""
-    return configured_destinations(settings).union(_stored(file_settings), _of_clients(settings, clients, surroundings))
-
-
-def _stored(file_settings: bytes | None) -> Iterator[Network]:
-    """Damaged settings allow nothing. Every command that writes a client's file reports them."""
-    with suppress(AttributeError, TypeError, ValueError):
-        stored = orjson.loads(file_settings or b"{}")
-        yield from with_ipv6(stored.get("networks", ()))
-        yield from dns_servers(stored.get("dns", ()))
+    """Return what cluster.conf and these entries of the shared table allow, together with these clients."""
+    return frozenset((*common_destinations(settings, stored), *_of_clients(settings, clients, surroundings)))
 
 
 def _of_clients(settings: WireguardTable, clients: Iterable[Prefixes], surroundings: Surroundings) -> Iterator[Network]:
