@@ -14,6 +14,9 @@ A change adds its pages before it removes those that they replace, so no denial 
 an instance that the denying gateway has never run, it holds if all instances of that gateway have it. Stopped ones
 count too, or a restart would widen the denials of those that keep running.
 
+**A stopped instance follows the running ones,** because it may have been renamed or removed for good. It gets each
+denial that they all gain, and loses each that they all lose. If it returns, its own files count again.
+
 **A denial outlives its gateway,** or a failover would lift it. But nobody can edit the files of a gateway that is down.
 So a gateway that lifts a denial also lifts it for the instances that are not running. If one returns with its old file,
 the denial returns too. The entries of a node that has left the cluster are deleted.
@@ -55,6 +58,7 @@ class _Head(NamedTuple):
     run: str
     instances: list[str]
     stopped: list[str]  # the latest first
+    follow: bool = True  # whether the stopped ones have followed the running ones. Those of 0.11.0 have not.
 
 
 class SharedDenials:
@@ -77,7 +81,8 @@ class SharedDenials:
             return
         match fields:
             case {"run": str(run), "instances": list(instances), "stopped": list(stopped)}:
-                self._heads[gateway] = _Head(run, list(map(str, instances)), list(map(str, stopped)))
+                follow = "follow" in fields
+                self._heads[gateway] = _Head(run, list(map(str, instances)), list(map(str, stopped)), follow)
             case {"instance": str(instance), "file": str(file)}:
                 page = {digests[at : at + DIGEST_BYTES] for at in range(0, len(digests), DIGEST_BYTES)}
                 self._pages[Origin(gateway, instance, file)][name] = page
@@ -112,7 +117,7 @@ class SharedDenials:
     def _denied_by(self, gateway: str, instance: str, credentials: Set[bytes]) -> Set[bytes]:
         if gateway not in self._heads:  # Its first pages do not say which other instances it has.
             return frozenset()
-        known = {*self._known(gateway), *self._denied.get(gateway, {})}
+        known = self._ever_run(gateway)
         for each in [instance] if instance in known else known:
             credentials = credentials & self._of(gateway, each)
         return credentials
@@ -122,6 +127,9 @@ class SharedDenials:
 
     def _known(self, gateway: str) -> list[str]:
         return self._running(gateway) + self._heads[gateway].stopped if gateway in self._heads else []
+
+    def _ever_run(self, gateway: str) -> set[str]:
+        return {*self._known(gateway), *self._denied.get(gateway, {})}
 
     def _of(self, gateway: str, instance: str) -> Set[bytes]:
         return self._denied.get(gateway, {}).get(instance, frozenset())
@@ -151,7 +159,9 @@ class SharedDenials:
         members: Collection[str],
     ) -> Changes:
         """Return what this gateway must write, in a safe order. `runs` has the processes of all live gateways."""
-        wanted: dict[Origin, set[bytes]] = {o: set().union(*pages.values()) for o, pages in self._pages.items()}
+        wanted = self._gained_by_stopped(gateway, instances)  # first, because the other pages make them look old
+        for origin, written in self._pages.items():
+            wanted.setdefault(origin, set()).update(*written.values())
         for name, instance in instances.items():
             for file, credentials in instance.denials.items():
                 wanted.setdefault(Origin(gateway, name, file), set()).update(credentials)
@@ -170,6 +180,22 @@ class SharedDenials:
             new[DENIALS + gateway] = head
         return new | old
 
+    def _gained_by_stopped(self, gateway: str, instances: Mapping[str, Instance]) -> dict[Origin, set[bytes]]:
+        """Give each stopped instance what all running ones deny now, unless they already did."""
+        stopped = self._ever_run(gateway) - instances.keys()
+        if not stopped or not instances:
+            return {}
+        gained = set.intersection(*(set().union(*one.denials.values()) for one in instances.values()))
+        if gateway in self._heads and self._heads[gateway].follow:
+            gained -= set.intersection(*(self._earlier(gateway, name) for name in instances))
+        files = instances[min(instances)].denials
+        return {Origin(gateway, name, file): files[file] & gained for name in sorted(stopped) for file in files}
+
+    def _earlier(self, gateway: str, instance: str) -> set[bytes]:
+        """Return what an instance has denied so far. One with a new name may be any of the earlier ones."""
+        names = [instance] if instance in self._known(gateway) else self._ever_run(gateway)
+        return set().union(*(self._of(gateway, name) for name in names))
+
     def _head(self, gateway: str, run: str, running: Collection[str]) -> bytes:
         """It names as many stopped instances as fit."""
         head = _Head(run, sorted(running), [name for name in self._known(gateway) if name not in running])
@@ -185,16 +211,33 @@ class SharedDenials:
         lifted: Set[Denial],
         runs: Mapping[str, str],
     ) -> None:
-        dormant = [origin for origin in wanted if not self._is_running(origin, runs.get(origin.gateway))]
+        stopped = [origin for origin in wanted if origin.gateway == gateway and origin.instance not in instances]
+        dormant = [o for o in wanted if o.gateway != gateway and o.instance not in self._live(o.gateway, runs)]
         for name, file, credential in lifted:
             wanted[Origin(gateway, name, file)].discard(credential)
-            if not any(credential in others for others in instances[name].denials.values()):  # It may have moved.
+            left = [
+                (each, path)
+                for each, one in instances.items()
+                for path in one.denials
+                if credential in one.denials[path]
+            ]
+            if not left:
+                for origin in stopped:
+                    wanted[origin].discard(credential)
+            # Nobody has lifted a denial that has moved to another file, or that the instance only had while stopped.
+            if not any(each == name or path == file for each, path in left):
                 for origin in dormant:
-                    if origin.instance == name and origin.gateway != gateway:
+                    if origin.instance == name and not self._insists(origin.gateway, credential, runs):
                         wanted[origin].discard(credential)
 
-    def _is_running(self, origin: Origin, run: str | None) -> bool:
-        return self.is_current(origin.gateway, run) and origin.instance in self._running(origin.gateway)
+    def _live(self, gateway: str, runs: Mapping[str, str]) -> list[str]:
+        """Return the instances for which a gateway can speak now."""
+        return self._running(gateway) if self.is_current(gateway, runs.get(gateway)) else []
+
+    def _insists(self, gateway: str, credential: bytes, runs: Mapping[str, str]) -> bool:
+        """Return whether a gateway has running instances, all of which deny this credential."""
+        live = self._live(gateway, runs)
+        return bool(live) and all(credential in self._of(gateway, name) for name in live)
 
     def _paged(
         self, origin: Origin, credentials: Set[bytes], present: Mapping[str, Set[bytes]]

@@ -110,11 +110,88 @@ def test_a_denial_spares_an_instance_while_it_is_first_published(cluster):
     assert cluster.publish("vpn-1", denying("alice", instance="admins") + denying(), check) > 1
 
 
+INSTANCES = ("main", "old", "unknown")
+
+
+@pytest.mark.parametrize(
+    "earlier", [denying(instance="old"), denying(instance="old") + denying()], ids=["renamed", "removed"]
+)
+@pytest.mark.parametrize("is_at_once", [False, True])
+def test_a_denial_reaches_every_instance_after_one_has_gone(cluster, earlier, is_at_once):
+    cluster.publish("vpn-1", earlier)
+    cluster.publish("vpn-2", denying(instance="old"))
+    if not is_at_once:
+        cluster.publish("vpn-1", denying())
+    cluster.publish("vpn-1", denying("alice"))
+    assert all(cluster.denies("alice", instance) for instance in INSTANCES)
+    assert cluster.shared.lacking("vpn-2") == {Origin("vpn-1", "main", "list"): 1}
+    assert cluster.publish("vpn-1", denying("alice")) == 0
+
+
+@pytest.mark.parametrize("written", [1, 2])
+def test_a_denial_reaches_a_removed_instance_after_an_interrupted_write(cluster, written):
+    cluster.publish("vpn-1", denying() + denying(instance="old"))
+    tables = []
+    cluster.publish("vpn-1", denying("alice"), lambda: tables.append(cluster.entries))
+    cluster.entries = tables[written - 1]
+    cluster.publish("vpn-1", denying("alice"))
+    assert cluster.denies("alice", "old")
+
+
+def test_a_denial_reaches_a_removed_instance_once_all_running_ones_have_it(cluster):
+    cluster.publish("vpn-1", denying() + denying(instance="tcp") + denying(instance="old"))
+    cluster.publish("vpn-1", denying("alice") + denying(instance="tcp"))
+    assert not cluster.denies("alice", "old")
+    cluster.publish("vpn-1", denying("alice") + denying("alice", instance="tcp", file="other"))
+    assert cluster.denies("alice", "old")
+
+
+def test_a_denial_that_an_earlier_release_has_kept_from_a_removed_instance_reaches_it(cluster):
+    cluster.publish("vpn-1", denying("alice"))
+    cluster.entries["denials/vpn-1"] = b'{"run":"earlier","instances":["main"],"stopped":["old"]}'
+    assert not cluster.denies("alice", "old")
+    cluster.publish("vpn-1", denying("alice"))
+    assert cluster.denies("alice", "old")
+
+
+@pytest.mark.parametrize("earlier", ["alice", "bob"], ids=["before the renaming", "after it"])
+def test_a_denial_is_lifted_for_a_renamed_instance_too(cluster, earlier):
+    cluster.publish("vpn-1", denying(earlier, instance="old"))
+    for output in (denying("alice"), denying("alice", file="other")):
+        cluster.publish("vpn-1", output)
+        assert cluster.denies("alice", "old")
+    cluster.publish("vpn-1", denying())
+    assert not any(cluster.denies("alice", instance) for instance in INSTANCES)
+
+
+def test_only_its_own_gateway_lifts_a_denial_for_a_renamed_instance(cluster):
+    cluster.publish("vpn-1", denying(instance="old"))
+    cluster.publish("vpn-1", denying("alice"))
+    cluster.publish("vpn-2", denying("alice", instance="old"))
+    cluster.publish("vpn-2", denying(instance="old"))
+    assert cluster.denies("alice", "old")
+
+
+def test_renaming_one_instance_while_another_is_stopped_widens_no_denial(cluster):
+    cluster.publish("vpn-1", denying("alice", instance="admins") + denying())
+    cluster.publish("vpn-1", denying("alice", instance="staff"))
+    assert not cluster.denies("alice", "main")
+
+
+def test_an_instance_that_returns_speaks_for_itself_only(cluster):
+    cluster.publish("vpn-1", denying(instance="admins") + denying(file="other"))
+    cluster.publish("vpn-1", denying("alice", "bob", instance="admins"))
+    cluster.publish("vpn-2", denying("bob"))
+    del cluster.runs["vpn-2"]
+    cluster.publish("vpn-1", denying("alice", "bob", instance="admins") + denying(file="other"))
+    assert not cluster.denies("alice") and cluster.denies("bob")
+
+
 def test_the_instances_that_stopped_longest_ago_are_forgotten(cluster):
     for number in range(200):
         cluster.publish("vpn-1", denying(instance=f"{number:064}"))
-    cluster.publish("vpn-1", denying("alice"))
-    assert not cluster.denies("alice", f"{199:064}")
+    assert cluster.publish("vpn-1", denying("alice")) < 50
+    assert cluster.denies("alice", f"{0:064}") and cluster.denies("alice", f"{199:064}")
     assert cluster.publish("vpn-1", denying("alice")) == 0
 
 
