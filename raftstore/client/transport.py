@@ -7,6 +7,7 @@ import asyncio
 import json
 import re
 import ssl
+import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 
@@ -16,6 +17,7 @@ from yarl import URL
 from raftstore.client.reading import (
     CertificateEnded,
     CheckedAnswer,
+    Forbidden,
     NoAnswer,
     RequestFailed,
     Unreachable,
@@ -25,7 +27,7 @@ from raftstore.client.streams import STREAM_SILENCE_S, Stream
 from raftstore.client.tcp_connector import LOCAL_SHARE, LocalPort, NodeConnector, NodeResolver
 from raftstore.client.unix_connector import unix_connector
 from raftstore.client.writing import check_field, payload_of, query_parameter
-from raftstore.errors import InvalidArgument
+from raftstore.errors import InvalidArgument, RaftstoreError
 from raftstore.protocol.ops import Number
 from raftstore.protocol.plain import plain
 
@@ -33,6 +35,7 @@ CONNECT_TIMEOUT_S = 3.0
 CALLS_AT_ONCE_MAX = 256  # each uses its own connection; further calls queue
 ANSWER_BYTES_MAX = 4 << 20  # the rest is not read; the longest page of sessions is about 2 MiB
 ANSWER_MARGIN_S = 1.0  # at its deadline the node returns "unknown" with an op id, so wait a little longer
+REFUSAL_WAIT_S = 1.0  # how long a node that has broken a connection has to say that it refuses the certificate
 
 _TIMEOUT_MS = Number("timeout_ms", 1)  # Only the node knows its limit.
 
@@ -91,7 +94,7 @@ class HttpTransport:
                     raise_outcome(self._endpoint, response.status, body)
                 yield stream
         except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as problem:
-            raise self._problem(problem) from None
+            raise await self._failure(problem, silence_s) from None
 
     async def json(
         self,
@@ -139,6 +142,7 @@ class HttpTransport:
         url = self._url(path, query)
         payload = None if body is None else payload_of(body)
         await self._resolver.prepare()
+        until_s = time.monotonic() + total_s
         async with self._turn(total_s) as left_s:
             timeout = aiohttp.ClientTimeout(total=left_s, sock_connect=min(CONNECT_TIMEOUT_S, left_s))
             try:
@@ -150,7 +154,8 @@ class HttpTransport:
                         raw += await response.content.read(ANSWER_BYTES_MAX - len(raw))
                     return response.status, raw
             except (aiohttp.ClientError, TimeoutError, OSError) as problem:
-                raise self._problem(problem, changes=method == "POST") from None
+                left_s = until_s - time.monotonic()
+                raise await self._failure(problem, left_s, changes=method == "POST") from None
 
     def _checked(self, status: int, raw: bytes, *, is_deep: bool = True) -> CheckedAnswer:
         try:
@@ -194,6 +199,32 @@ class HttpTransport:
         url = URL(self._base + path, encoded=True)  # yarl must not touch "/" and ".." in ids, which are already quoted
         given = {key: query_parameter(key, value) for key, value in (query or {}).items() if value is not None}
         return url.update_query(given)
+
+    async def _failure(self, problem: Exception, left_s: float, *, changes: bool = False) -> Exception:
+        """Return our error for a failed request. A node hangs up without a word on a certificate that is revoked."""
+        failure = self._problem(problem, changes=changes)
+        has_hung_up = isinstance(failure, NoAnswer) and not isinstance(problem, TimeoutError)
+        if self._tls is None or not has_hung_up or (refusal := await self._refusal(left_s)) is None:
+            return failure
+        if changes:
+            why = str(refusal).removeprefix(f"{self._endpoint}: ")
+            return NoAnswer(self._endpoint, f"the connection broke, because {why}", may_have_happened=True)
+        return refusal
+
+    async def _refusal(self, left_s: float) -> Forbidden | None:
+        """Ask for what every role may have, and return the node's refusal, if that is its answer."""
+        try:
+            async with (
+                asyncio.timeout(min(left_s, REFUSAL_WAIT_S)),
+                self._session_for_http().get(self._url("/livez"), allow_redirects=False) as response,
+            ):
+                raw = await Stream(response.content, REFUSAL_WAIT_S).whole(ANSWER_BYTES_MAX)
+            self.successful(response.status, self._checked(response.status, raw))
+        except Forbidden as refusal:
+            return refusal
+        except aiohttp.ClientError, OSError, RaftstoreError:  # including TimeoutError
+            return None
+        return None
 
     def _problem(self, problem: Exception, *, changes: bool = False) -> Exception:
         """Map a connection error to our own, according to whether the request may have reached the node."""

@@ -10,13 +10,13 @@ from raftstore.errors import TransportError
 from raftstore.system.shell import shell_command
 from raftstore.transport.certs import read_revoked, revoked_path
 from raftstore.transport.key_modes import advice_on_mode
+from raftstore.transport.lifetimes import format_time
 from raftstore.transport.revocations import why_revoked
 from raftstore.transport.tls import (
     TlsFiles,
     certificates_in,
     check_contents,
     client_context,
-    format_time,
     server_context,
     why_refused,
 )

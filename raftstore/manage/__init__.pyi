@@ -15,6 +15,7 @@ from raftstore.manage.backup.saving import load_backup as load_backup
 from raftstore.manage.backup.saving import save_backup as save_backup
 from raftstore.manage.certificates.revocation import NotEnforcedError as NotEnforcedError
 from raftstore.manage.certificates.revocation import Revoked as Revoked
+from raftstore.manage.certificates.revocation import UnknownNameError as UnknownNameError
 from raftstore.manage.certificates.revocation import forget_revocations as forget_revocations
 from raftstore.manage.certificates.revocation import revoke_certificates as revoke_certificates
 from raftstore.manage.certificates.revocation import share_revocations as share_revocations

@@ -128,6 +128,10 @@ def node_status(runtime: Runtime, why_not_serving: str | None, group_problem: st
         "certificate_end_ms": None if certificates is None else _unix_ms(certificates.checked.end),
         "certificate_renew_ms": None if certificates is None else _unix_ms(certificates.checked.renew_at),
         "authority_renew_ms": None if certificates is None else _unix_ms(certificates.checked.authority_renew_at),
+        "due_callers": [
+            {"name": due.name, "role": due.role, "end_ms": round(due.end_s * 1_000)}
+            for due in (() if certificates is None else certificates.due_callers())
+        ],
         "link_problems": runtime.links.problems(),
         "duplicates": runtime.links.duplicates(),
         "conntrack_full": _with_full_table(runtime),

@@ -15,6 +15,7 @@ from raftstore.client import Forbidden
 from raftstore.config import NodeConfig
 from raftstore.config.typed_values import refuse_empty
 from raftstore.errors import ChangeUnknown, RaftstoreError, Unavailable
+from raftstore.manage.certificates.known_names import about_unknown
 from raftstore.manage.cluster import LOST_TO_MAJORITY, Cluster, ask_each
 from raftstore.manage.cluster_map import change_map
 from raftstore.manage.errors import ProcedureError, RefusedError
@@ -58,13 +59,32 @@ class NotEnforcedError(ProcedureError):
         self.revoked = revoked
 
 
+class UnknownNameError(ProcedureError):
+    """A revocation is committed, but no known certificate has one of its names. `revoked` is the result."""
+
+    def __init__(self, revoked: Revoked, unknown: str) -> None:
+        super().__init__(
+            f"the key that you meant may still work. {unknown} Revoke the right name. If this one is right, its "
+            "certificates are revoked, and --issued-elsewhere skips this check."
+        )
+        self.revoked = revoked
+
+
 async def revoke_certificates(
-    cluster: Cluster, names: Iterable[str], *, progress: Progress = silent, file_only: bool = False
+    cluster: Cluster,
+    names: Iterable[str],
+    *,
+    progress: Progress = silent,
+    file_only: bool = False,
+    issued_elsewhere: bool = False,
 ) -> Revoked:
     """Revoke the current certificates of these people, programs or nodes. Certificates issued later are valid.
 
     This adds lines to the file `revoked`, and then commits them to the cluster. Raises NotEnforcedError if the
     cluster does not commit them, or if a node that answers does not get them. With `file_only`, no node is asked.
+
+    A name that the CA's directory does not know is revoked too, but then raises UnknownNameError, because it may be
+    misspelled. With `file_only` it is only reported to `progress`, and with `issued_elsewhere` it is accepted.
     """
     config = cluster.config
     names = _listed(names)
@@ -81,9 +101,20 @@ async def revoke_certificates(
         problem.add_note("Nothing was revoked. Run this in the operator's directory, which must be writable")
         raise
     before = dict.fromkeys(names, now_s)
+    unknown = None if issued_elsewhere else about_unknown(config, names)
     if file_only:
+        if unknown:
+            progress(f"{unknown} It is in the file anyway, because it may have been issued elsewhere.")
         return Revoked(before, [], [name for name in config.node_ids if name not in before], "no node was asked")
-    return await _share(cluster, before, progress)
+    try:
+        revoked = await _share(cluster, before, progress)
+    except NotEnforcedError:
+        if unknown:  # The next attempt is `share_revocations`, which checks no names.
+            progress(unknown)
+        raise
+    if unknown:
+        raise UnknownNameError(revoked, unknown)
+    return revoked
 
 
 async def share_revocations(cluster: Cluster, names: Iterable[str] = (), *, progress: Progress = silent) -> Revoked:

@@ -13,6 +13,7 @@ from raftstore.manage.certificates.unenforced import about_unenforced
 from raftstore.manage.cluster import OPERATOR
 from raftstore.manage.errors import CHECK_DNS, USE_OWN_RELEASE
 from raftstore.manage.starting import runs_as_services, service_start
+from raftstore.manage.status.callers import about_due_callers
 from raftstore.manage.status.causes import Cause, Condition, condition_of
 from raftstore.manage.status.conntrack import about_full_owners, about_full_standbys
 from raftstore.manage.status.drained_nodes import drained_standbys, drained_survivors
@@ -168,7 +169,7 @@ def _expired_certificates(views: Views) -> Iterator[Problem]:
 
 
 def due_certificates(views: Views) -> Iterator[Problem]:
-    """Yield a problem for the CAs that must be replaced soon, and one for the other nodes' certificates."""
+    """Yield a problem for the CAs that must be replaced soon, one for the other nodes, and one for each caller."""
     statuses = answers(views)
     ends_ms = {
         name: end_ms
@@ -186,6 +187,8 @@ def due_certificates(views: Views) -> Iterator[Problem]:
         if len(names) == len(statuses):  # They were issued together with the operator's.
             names.append(OPERATOR)
         yield Problem(Cause.CERTIFICATE_DUE, sentence, shell_command("raftstore cert renew", *names))
+    if not with_due_ca:  # No certificate outlasts its CA.
+        yield from (Problem(Cause.CERTIFICATE_DUE, *about) for about in about_due_callers(views))
 
 
 def _is_authority_due(status: Status) -> bool:
