@@ -36,6 +36,7 @@ NOT_FOR_CLIENTS = {
 ONLY_FOR_CLIENTS = {
     "close": "closes the client's connections",
     "audit_files": "at the node they are files of its own machine",
+    "audit_archived": "at the node it is a record among the files of its own machine",
     "audit_piece": "at the node it is part of a file of its own machine",
     "audit_head": "at the node `raftstore audit head` signs it with the node's key",
     "op": "any of the transitions, with the preferred owner in its answer",

@@ -2,8 +2,8 @@
 
 `trail.py` writes the trail of a running node, `files.py` manages its newest files, and `ending.py` determines what a
 crash left at the end of one. `compression.py` compresses closed files into the format of `gzip_blocks.py`,
-`retention.py` deletes the oldest, and `archive.py` moves them away. `losses.py` remembers which files have lost events
-to another program.
+`retention.py` deletes the oldest, and `growth.py` predicts how much space the others will take. `archive.py` moves them
+away, and `archived.py` remembers that. `losses.py` remembers which files have lost events to another program.
 
 `lines.py` defines the lines, and `layouts.py` their columns. `read.py` serves events to readers that follow the trail.
 `search.py` finds the events and the owners of one session. `verify.py` checks the files of one node, and compares those

@@ -101,14 +101,18 @@ class AuditFileWriter:
         try:
             self._disk.makedirs(str(self.directory))
             self.losses.adopt_empty(self._paths())
-            for path in self._paths():
-                self._check_header(path)
+            self.check_headers()
             found = self._find_end(may_follow_format_1)
             self._add_empty_files()
             return found
         except OSError as error:
             problem = with_remedy(error, self.directory)
             raise StorageError(f"{self.directory}: the audit directory cannot be used: {problem}") from error
+
+    def check_headers(self) -> None:
+        """Raise StorageError if the files belong to another node, or have a format that this release lacks."""
+        for path in self._paths():
+            self._check_header(path)
 
     def store(self, stretches: Sequence[Stretch], prev_head: bytes) -> int:
         """Make at least one of `stretches` durable, and as many more as fit in the same file. Returns how many.

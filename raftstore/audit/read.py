@@ -50,6 +50,7 @@ class Trail(NamedTuple):
     paths: Sequence[Path]
     disk: Source = OS_DISK
     node: str = ""  # the node that these files must belong to. If empty, their headers decide.
+    archived: Sequence[tuple[int, int]] = ()  # the first and last events of the spans that its archive should have
 
     def between(self, first: int, last: int) -> Trail:
         """Return only the files that may hold the events with these numbers."""

@@ -10,29 +10,27 @@ from typing import Any
 import click
 
 from raftstore.audit.addresses import quoted
-from raftstore.audit.archive import archive_files
 from raftstore.audit.lines import GAP_EVENT
 from raftstore.audit.search import concerns, events_since
+from raftstore.cli.audit_archive import archive, forget
 from raftstore.cli.audit_owner import owner, who_asked
 from raftstore.cli.audit_verify import head, verify
 from raftstore.cli.exits import Failure
 from raftstore.cli.notes import warn_if_stale
-from raftstore.cli.output import print_step, shown
-from raftstore.cli.paths import TypedPath
-from raftstore.cli.target import Target, api_command, common_options
+from raftstore.cli.output import shown
+from raftstore.cli.target import Target, api_command
 from raftstore.client import NoAnswer
 from raftstore.manage.audit.since import number_before
 from raftstore.manage.audit.trails import files_of
 from raftstore.system.time_options import PastTime
 from raftstore.system.times import format_timestamp
-from raftstore.system.wording import counted
 
 _COUNT = re.compile(r"[0-9]{1,16}")
 TAIL_DEFAULT = 20
 TIME_WIDTH = len("2026-12-17T03:12:00.000Z")  # for lines without a time
 
 
-@click.group(commands=[owner, head, verify])
+@click.group(commands=[owner, head, verify, archive, forget])
 def audit() -> None:
     """Read or verify the audit trail, which records every ownership change, and each one that was refused."""
 
@@ -150,24 +148,3 @@ def line_of(event: dict[str, Any]) -> str:
     if event.get("remote"):
         parts.append(f"from {quoted(event['remote'])}")
     return "  ".join(parts)
-
-
-@audit.command()
-@click.argument("directory", required=False, type=TypedPath(path_type=Path, file_okay=False))
-@common_options()
-def archive(target: Target, directory: Path | None) -> None:
-    """Move the old audit files of this machine's nodes into DIRECTORY, compressed.
-
-    Use this to keep the trail on another disk. No node deletes archived files. The two newest files stay. If the
-    command is interrupted, run it again. It refuses a directory in memory, such as a tmpfs.
-
-    The default directory is `audit.archive` in cluster.conf, which is also where `audit owner` and `audit verify`
-    search. In a container, that is on the data volume.
-    """
-    for node in target.nodes:
-        if node.audit_dir.is_dir():
-            place = directory.absolute() / node.id if directory else target.config.archive_of(node.id)
-            print_step(f"{counted(archive_files(node.audit_dir, place), 'file')} moved to {place}")
-    if directory:
-        setting = f'archive = "{directory.absolute()}"'
-        click.echo(f"To let other commands find them, set {setting} under [audit] in cluster.conf.")

@@ -40,8 +40,9 @@ def verify(
     The exit status is 1 if anything is damaged, missing or different. It is 6 if no fault was found, but a node could
     not be reached or compared. Sticky nodes are not compared, because each has its own trail.
 
-    A trail starts late if its node joined late, or if old files were deleted. NOT VERIFIED means that a copy was
-    converted or renamed, or is not an audit file. The message names the fix.
+    A trail starts late if its node joined late, or if old files were deleted. But without FILES, all that `audit
+    archive` has moved must still be in `audit.archive`, unless you have run `audit forget`. NOT VERIFIED means that a
+    copy was converted or renamed, or is not an audit file. The message names the fix.
 
     \b
       raftstore audit verify

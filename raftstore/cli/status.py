@@ -66,8 +66,8 @@ def status(target: Target, watch: bool, wide: bool) -> None:
       0  All nodes serve.
       6  There is a majority, but a node does not serve, a gateway is unfit or warns, clients get no answers,
          sessions wait for a new owner, a drain leaves no standby, a missing connection leaves the majority
-         dependent on one node, a second process with a member's id was refused in the last 15 minutes, or a node
-         does not enforce a line of the local file `revoked`.
+         dependent on one node, a second process with a member's id was refused in the last 15 minutes, a node
+         does not enforce a line of the local file `revoked`, or an audit trail is incomplete or fills its disk.
       3  No node has a majority, so the cluster refuses all changes, and its gateways serve nobody.
       1  No node answers, histories differ, or there are two clusters or two holders of the virtual IP.
     """

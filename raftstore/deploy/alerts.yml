@@ -190,7 +190,7 @@ groups:
           description: 'The other nodes refuse it. Renew it with `raftstore cert renew`.'
       - alert: RaftstoreDiskFillsUp
         # A starting node reports -1 until it has measured its disk.
-        expr: '(raftstore_disk_free_bytes >= 0) < 2 * 268435456'
+        expr: '(raftstore_disk_free_bytes >= 0) < 2 * 268435456 or raftstore_audit_room_bytes < 268435456'
         labels: { severity: page }
         annotations:
           summary: 'The disk of {{ $labels.instance }} is nearly full'
@@ -495,7 +495,14 @@ groups:
         labels: { severity: ticket, cause: audit_incomplete }
         annotations:
           summary: 'The audit trail of {{ $labels.instance }} is incomplete'
-          description: 'A file was truncated, renamed or deleted, as logrotate does, old files were deleted because the disk was nearly full, or the node cannot write. `raftstore status` says what to do.'
+          description: 'A file was truncated, renamed or deleted, as logrotate does, an earlier release deleted old files for lack of space, or the node cannot write. `raftstore status` says what to do.'
+      - alert: RaftstoreAuditFillsDisk
+        expr: 'raftstore_audit_room_bytes < raftstore_audit_growth_bytes'
+        for: 5m
+        labels: { severity: ticket, cause: audit_fills_disk }
+        annotations:
+          summary: 'The audit trail of {{ $labels.instance }} may fill its disk within a week'
+          description: 'The node then refuses new sessions. Run `raftstore audit archive` with a directory on another disk, or set a retention with audit.files_max. See "Keep the trail for years" in the manual.'
       - alert: RaftstoreAuditTooSlow
         expr: 'raftstore_audit_backlog_events > 100000'
         labels: { severity: ticket }

@@ -97,8 +97,6 @@ OTHER_KINDS: Mapping[str, Severity] = {
     # A closed audit file could not be compressed. No event is lost, and the node tries again each minute. The message
     # has the cause.
     "AUDIT_NOT_COMPRESSED": Severity.TICKET,
-    # The node has deleted its oldest audit file, because the disk was nearly full. See "Keep the trail for years".
-    "AUDIT_SHORTENED": Severity.TICKET,
     # Writing a group of events took more than a second. Watch the disk.
     "AUDIT_SLOW": Severity.TICKET,
     # A crash left a torn write at the end of an audit file. The node rewrites it from the log. Lines after a run of

@@ -200,7 +200,7 @@ def test_archived_files_still_answer(config: Path) -> None:
     result = cli("audit", "archive", "-c", str(config))
     archive = config.parent / "archive/vpn-1"
     assert result.stdout == f"{len(before) - 2} files moved to {archive}\n"
-    assert sorted(contents(directory)) == sorted(before)[-2:]
+    assert sorted(contents(directory)) == ["archived-1-7", *sorted(before)[-2:]]
     assert {name: gzip.decompress(packed) for name, packed in contents(archive).items()} == {
         f"{name}.gz": before[name] for name in sorted(before)[:-2]
     }
@@ -249,7 +249,7 @@ def test_an_interrupted_archive_loses_nothing(config: Path, monkeypatch: pytest.
             assert "No space left on device" in cli("audit", "archive", "-c", str(config)).stderr
             assert owner(config, "21:05") == answer
     assert cli("audit", "archive", "-c", str(config)).exit_code == 0
-    assert len(contents(directory)) == 2
+    assert len(list(directory.glob("audit-*"))) == 2
     assert owner(config, "21:05") == answer
     assert "whole" in cli("audit", "verify", "-c", str(config)).stdout
 

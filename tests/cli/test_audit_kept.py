@@ -52,7 +52,7 @@ def test_compressed_files_give_the_same_answers(directory):
     assert is_compressed(list_files(directory)[0])
     assert (answers(), list(events_since(list_files(directory), "alice"))) == (before, events)
     assert audit("archive").exit_code == 0
-    assert (answers(), len(list(directory.iterdir()))) == (before, 2)
+    assert (answers(), len(list_files(directory))) == (before, 2)
 
 
 def test_an_archive_gets_the_files_that_the_node_compresses_meanwhile(directory, monkeypatch):
@@ -65,7 +65,7 @@ def test_an_archive_gets_the_files_that_the_node_compresses_meanwhile(directory,
 
     monkeypatch.setattr(archiving, "replace_file", compress_first)
     assert audit("archive").exit_code == 0
-    assert (answers(), len(list(directory.iterdir()))) == (before, 2)
+    assert (answers(), len(list_files(directory))) == (before, 2)
 
 
 def test_a_search_says_when_it_reaches_the_start_of_a_shortened_trail(directory):

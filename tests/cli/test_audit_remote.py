@@ -235,9 +235,40 @@ def test_a_trail_verifies_while_its_node_compresses_it(desk, monkeypatch):
 
 
 def test_the_copies_do_not_fill_the_disk(desk, monkeypatch):
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=audit_trails.SPARE_BYTES_MIN))
+    monkeypatch.setattr(
+        shutil, "disk_usage", lambda _: SimpleNamespace(total=64 << 20, free=audit_trails.SPARE_BYTES_MIN)
+    )
     result = desk.audit("verify")
     assert (result.exit_code, "Set TMPDIR" in result.stderr) == (1, True)
+
+
+def test_the_copies_leave_a_node_its_reserve(desk, monkeypatch):
+    spared_bytes = desk.cluster.config.storage.spared_bytes
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=1 << 40, free=spared_bytes))
+    for command in (("verify",), ("head",), OWNER):
+        result = desk.audit(*command)
+        assert (result.exit_code, "must stay free for a node" in result.stderr) == (1, True)
+
+
+def test_a_lost_archive_fails_although_the_other_nodes_have_its_events(desk):
+    desk.archive("vpn-2")
+    shutil.rmtree(desk.home / "archive/vpn-2")
+    result = desk.audit("verify")
+    assert (result.exit_code, "vpn-2: events 1 to 7 were archived, but" in result.stdout) == (1, True)
+    assert desk.cluster.run("audit", "forget", "--node", "vpn-2", "--to", "7").exit_code == 0
+    assert desk.audit("verify").exit_code == 0
+
+
+def test_archived_files_beyond_the_longest_list_are_not_missing(desk, monkeypatch):
+    desk.archive("vpn-2")
+    monkeypatch.setattr(audit_files, "FILES_LISTED_MAX", 3)
+    assert desk.audit("verify").exit_code == 0
+
+
+def test_a_node_of_the_last_release_reports_no_record(desk, monkeypatch):
+    desk.archive("vpn-2")
+    monkeypatch.setattr(audit_files, "AuditFilesJson", lambda files, archived: {"files": files})
+    assert desk.audit("verify").exit_code == 0
 
 
 def test_only_regular_audit_files_are_served(desk):

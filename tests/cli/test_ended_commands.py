@@ -134,6 +134,7 @@ def member_gets_its_files(trial: Trial) -> None:
 def trail_is_archived_next_time(trial: Trial) -> None:
     assert trial.rerun() == 0
     new = {name: data for name, data in trial.desk.files().items() if name not in trial.files}
+    assert new.pop("data/vpn-2/audit/archived-1-2") == b""
     assert [gzip.decompress(data) for data in new.values()] == [AUDIT_FILE] * 2
 
 

@@ -3,9 +3,11 @@
 import asyncio
 import signal
 import sys
+import tempfile
 import time
 from collections.abc import Sequence
 from itertools import count
+from pathlib import Path
 
 import click
 from rich.console import Console
@@ -20,7 +22,9 @@ from raftstore.cli.demo.wireguard import WireguardDemo
 from raftstore.cli.exits import DEGRADED, ERROR, OK, Failure
 from raftstore.cli.output import CommandConsole
 from raftstore.cli.target import strategy_option
+from raftstore.config.tables import StorageTable
 from raftstore.errors import RaftstoreError
+from raftstore.system.free_space import why_no_room
 from raftstore.system.platform import require_node_platform
 from raftstore.testing.devices import why_no_tunnel
 from raftstore.testing.network import Site
@@ -28,6 +32,7 @@ from raftstore.testing.processes import LocalProcesses
 from raftstore.types import POLICIES
 
 SCENE_WIDTH = 100
+FILES_BYTES = 64 << 20  # more than the logs of the three nodes take
 VERDICTS = {True: "[green]yes[/green]", False: "[red]NO[/red]", None: "[yellow]not checked[/yellow]"}
 
 
@@ -68,6 +73,8 @@ def demo(strategy: str, policy: str, wireguard: bool) -> None:
             raise click.UsageError("--wireguard is a separate demo, so omit --strategy and --policy.")
         if why := why_no_tunnel():
             raise Failure(f"this demo cannot run here: {why}.")
+    if why := why_no_room(Path(tempfile.gettempdir()), FILES_BYTES, StorageTable().spared_bytes):
+        raise Failure(f"{why}. Set TMPDIR to a larger file system.")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     console = CommandConsole(width=SCENE_WIDTH, highlight=False)
     started = time.monotonic()

@@ -40,6 +40,8 @@ spec:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             - {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {app: vpn}}}
+      # A zonal volume keeps its pod in its zone, so use a storage class with `volumeBindingMode: WaitForFirstConsumer`,
+      # and check the zones after the set-up. If two pods share one of three zones, replace the volume of one of them.
       topologySpreadConstraints: # only a preference, so the pods also run with fewer zones or none
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
@@ -65,6 +67,8 @@ spec:
           resources:
             requests: {cpu: 500m, memory: 256Mi} # Set no CPU limit, because a throttled node can lose its lease.
           # With /readyz, an update could stop a pod before the two others have found each other.
+          # This probe can hold up the next pod for as long as your DNS caches a pod's old address. After an outage of
+          # all pods, the cluster can be down for just as long.
           readinessProbe: {httpGet: {path: /settledz, port: 7600}, periodSeconds: 2, timeoutSeconds: 2}
           # It allows five minutes, because a node does not answer while it replays its log.
           livenessProbe: {httpGet: {path: /livez, port: 7600}, periodSeconds: 10, timeoutSeconds: 3, failureThreshold: 30}

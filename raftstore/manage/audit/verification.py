@@ -10,12 +10,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftstore.audit.agreement import TrailAgreement, agreement_of
+from raftstore.audit.archived import overlaps
 from raftstore.audit.lines import first_of
 from raftstore.audit.read import Trail
-from raftstore.audit.verify import VerifyReport, unfilled, verify_files, verify_trail
+from raftstore.audit.verify import PROBLEMS_MAX, VerifyReport, unfilled, verify_files, verify_trail
 from raftstore.errors import ConfigError
 from raftstore.manage.audit.trails import Trails, open_trails
 from raftstore.manage.cluster import Cluster
+from raftstore.system.shell import shell_command
 
 
 class AuditCheck(NamedTuple):
@@ -67,6 +69,8 @@ def verify_audit(
     This reads `files`, which may include directories, or else the nodes' files on this machine. If there are none, it
     asks all nodes. `through_api` forces one of the last two sources. `against` is a file of signed chain heads, and
     `ca` is a previous CA to accept for them in addition to the current one.
+
+    Unless `files` are named, it is a problem if a node's archive lacks files that were moved there.
     """
     heads = []
     if against is not None:
@@ -74,7 +78,10 @@ def verify_audit(
 
         heads = read_heads(against, *_authority_files(cluster, ca))
     with open_trails(cluster, files, through_api) as trails:
-        check = _compare(cluster, trails, [report for _, report in trails.each(verify_trail)])
+        verified = trails.each(verify_trail)
+        check = _compare(cluster, trails, [report for _, report in verified])
+        for trail, report in verified:  # after the comparison, which takes only trails without problems
+            report.problems.extend(_about_lost_archives(trail, report))
         for report in check.trails:
             missing = unfilled(report, [] if check.are_separate else check.trails)
             if trails.through_api and trails.absent and not check.are_separate:  # The absent node may have them.
@@ -86,6 +93,17 @@ def verify_audit(
 
             check.differences.extend(contradictions(heads, check.trails, check.are_separate))
     return check
+
+
+def _about_lost_archives(trail: Trail, report: VerifyReport) -> list[str]:
+    """Return a sentence for each span that was archived and has no files, even if another node has its events."""
+    return [
+        f"events {first} to {last} were archived, but are not in its archive. Mount that disk, or set audit.archive to "
+        "their place. If the disk was not mounted when they were moved, they are hidden under its mount point. If you "
+        "have deleted them or keep them offline, run this on the node's machine: "
+        + shell_command("raftstore audit forget --node", report.node, options=f"--from {first} --to {last}")
+        for first, last in overlaps(trail.archived, report.absent)[:PROBLEMS_MAX]
+    ]
 
 
 def collect_audit_heads(cluster: Cluster, *, through_api: bool | None = None) -> AuditHeads:

@@ -29,6 +29,7 @@ from raftstore.storage.values import Entry, Limits, without_remedy
 from raftstore.storage.wal_format import digest16
 from raftstore.system.atomic_files import private_file
 from raftstore.system.disk import Disk, OsDisk, OsFile, ReadOnlyFile
+from raftstore.system.free_space import why_no_room
 
 if TYPE_CHECKING:
     from raftstore.client import Client
@@ -84,6 +85,8 @@ async def download_backup(
     with private_file(file) as output, closing(OsFile(os.dup(output.fileno()))) as written:
         async with cluster.connect() as client:
             async for piece in _pieces(client, local, progress):
+                if problem := why_no_room(file.parent, len(piece), cluster.config.storage.spared_bytes):
+                    raise ProcedureError(f"{problem}. Save the backup on another disk.")
                 output.write(piece)
             output.flush()
             saved = await _check_download(client, written, str(file), local=local)

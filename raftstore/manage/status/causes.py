@@ -18,7 +18,8 @@ class Condition(IntEnum):
     """No node has a majority, so the cluster refuses all changes."""
     DEGRADED = 6
     """There is a majority, but a node, gateway or link has a problem, clients get no answers, sessions wait, a drain
-    leaves no standby, an audit trail loses events, a revoked key still works, or a certificate is due."""
+    leaves no standby, an audit trail loses events or fills its disk, a revoked key still works, or a certificate is
+    due."""
 
 
 class Cause(StrEnum):
@@ -73,7 +74,9 @@ class Cause(StrEnum):
     WORKER_GROUP_REFUSED = auto()
     """A node cannot admit the group that `worker_group` names, so its workers cannot connect."""
     AUDIT_INCOMPLETE = auto()
-    """An audit file of a node was truncated, renamed or deleted, even for lack of space, or none can be written."""
+    """An audit file of a node was truncated, renamed or deleted, or none can be written."""
+    AUDIT_FILLS_DISK = auto()
+    """Another week like the last one would fill the disk of a node's audit trail, down to its reserve."""
     CERTIFICATE_DUE = auto()
     """The certificate of a node, or its CA, is due for renewal."""
     REVOCATION_UNENFORCED = auto()

@@ -4,6 +4,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 
+from raftstore.manage.status.audit_space import about_audit_space
 from raftstore.manage.status.conntrack import about_full_owners, about_full_standbys
 from raftstore.manage.status.events import about_events
 from raftstore.manage.status.gateways import about_differences, remarks_on_machines
@@ -81,6 +82,8 @@ def remarks(views: Views) -> list[str]:
     notes += [f"{difference}." for difference in about_differences(statuses)]
     notes += [note for note in remarks_on_machines(statuses) if not _repeats_verdict(note, worst.sentence)]
     notes += [f"{sentence}." for sentence in (*about_full_owners(views), *about_full_standbys(views))]
+    if (audit_space := about_audit_space(views)) and audit_space != worst.sentence:
+        notes.append(f"{audit_space}.")
     notes += remarks_on_timing(statuses)
     notes += _about_revoked(statuses)
     if has_majority:

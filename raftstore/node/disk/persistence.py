@@ -19,11 +19,13 @@ help. `DiskState` defines what each state forbids. Why this is safe, and why the
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Protocol
 
+from raftstore.audit.growth import Growth
+from raftstore.audit.retention import delete_before_start
 from raftstore.audit.trail import AuditTrail
 from raftstore.config import ClusterConfig
 from raftstore.core.core import Core
@@ -120,6 +122,8 @@ class Persistence:
         self._config = runtime.config
         self._directory = str(runtime.config.node(runtime.node_id).data_dir)
         self._loop = asyncio.get_running_loop()
+        self._audit_directory = str(runtime.config.node(runtime.node_id).audit_dir)
+        self._audit_growth = Growth(runtime.config, runtime.node_id)
         self._store: Store | None = None
         self.conversion: Conversion | None = None  # set if `raftstore upgrade` created this data directory
         self._last_values: list[KeptValue] = []
@@ -186,7 +190,7 @@ class Persistence:
             post=self._runtime.post,
             on_durable=self._on_durable,
             on_failure=self._on_failure,
-            on_space=lambda free_bytes: self.watch.on_space(free_bytes),
+            on_space=self._on_space,
         )
         free_bytes_min = self._config.storage.disk_free_min_bytes
         self.watch = DiskWatch(self._worker, self._directory, free_bytes_min, self._runtime.report)
@@ -219,6 +223,7 @@ class Persistence:
 
     def _recover_store(self) -> tuple[Store, StoredState]:
         check_may_start(self.files, self._directory)
+        delete_before_start(self._config, self._runtime.node_id, self.files, self._report_from_thread)
         store, recovered = Store.open(
             self.files,
             self._directory,
@@ -240,6 +245,9 @@ class Persistence:
         if isinstance(self.files, PinnedDisk):
             self.files.pin(recovered.store_id)
         return store, recovered
+
+    def _report_from_thread(self, kind: str, detail: str) -> None:
+        self._runtime.post(lambda: self._runtime.report(kind, detail))
 
     def _read_last_values(self, store: Store) -> list[KeptValue]:
         """Nothing in this file was acknowledged, so the node starts without it if it must."""
@@ -269,6 +277,7 @@ class Persistence:
         was acknowledged is already on disk. If the disk hangs, the directory stays locked, because a write may still be
         in progress.
         """
+        self._audit_growth.close()
         store, self._store = self._store, None
         if store is None:
             return
@@ -355,6 +364,10 @@ class Persistence:
             self.has_start_mark = False
             self._worker.submit(Store.remove_start_mark)
 
+    def _on_space(self, free_bytes: int) -> None:
+        audit_bytes = self._runtime.audit.free_bytes
+        self.watch.on_space(free_bytes, {} if audit_bytes is None else {self._audit_directory: audit_bytes})
+
     def _on_failure(self, error: Exception) -> None:
         self._runtime.fail_soon(
             "STATE_DIVERGENCE" if isinstance(error, ReplicaDiverged) else "STORAGE_FAILED", str(error)
@@ -367,6 +380,8 @@ class Persistence:
         if core.stopped is not None:
             return
         self.watch.poll()
+        if isinstance(self.files, PinnedDisk):  # A simulated disk has neither an archive nor threads.
+            self._audit_growth.poll(self._runtime.clock.wall_ms())
         if self.watch.hand_over(core.raft):
             core.ask_step()
         try:
@@ -384,7 +399,16 @@ class Persistence:
             "storage_jobs": self._worker.submitted,
             "snapshots_written": self.snapshots_written,
             "disk_free_bytes": -1 if self.watch.free_bytes is None else self.watch.free_bytes,
-        }
+        } | self._audit_space()
+
+    def _audit_space(self) -> dict[str, int]:
+        """Return the space that the audit trail has and the space that it needs, once both are known."""
+        free_bytes = self._runtime.audit.free_bytes
+        expected_bytes = self._audit_growth.expected_bytes
+        if free_bytes is None or expected_bytes is None:
+            return {}
+        room_bytes = max(0, free_bytes - self._config.storage.disk_free_min_bytes)
+        return {"audit_room_bytes": room_bytes, "audit_growth_bytes": expected_bytes}
 
     # --- snapshots -------------------------------------------------------------------------------------------------
     def _is_snapshot_due(self) -> bool:
@@ -523,7 +547,7 @@ class DiskWatch:
         self._durable = 0  # the last job that was on disk at the last poll
         self._idle_polls = 0  # consecutive polls that found pending jobs and no progress
         self._is_stalled = False
-        self._is_short = False
+        self._shortage: tuple[str, int] | None = None  # a directory with too little free space, and that space
         self._pause_polls = 0  # how many polls must pass before the next leadership transfer
         self.free_bytes: int | None = None
         self.inode_shortage: Objection | None = None  # as `raftstore doctor` would report it
@@ -535,15 +559,16 @@ class DiskWatch:
             return DiskState.FULL
         if self._is_stalled:
             return DiskState.STALLED
-        return DiskState.SHORT if self._is_short else DiskState.FINE
+        return DiskState.SHORT if self._shortage else DiskState.FINE
 
     def why_refused(self) -> str | None:
         """Return why the disk cannot accept new operations from callers, or None if it is healthy."""
         state = self.state
         if state is DiskState.FINE:
             return None
-        if state is DiskState.SHORT:
-            return f"disk space is low ({self.free_bytes} bytes free in {self._directory})"
+        if state is DiskState.SHORT and self._shortage:
+            directory, free_bytes = self._shortage
+            return f"disk space is low ({free_bytes} bytes free in {directory})"
         advice = ADVICE if RESERVE.is_exhausted else "it is too slow or hung, so check the disk and the kernel log"
         return f"{self._worker.backlog_bytes} bytes are waiting for the disk of {self._directory}; {advice}"
 
@@ -557,15 +582,23 @@ class DiskWatch:
             return False, f"{waiting} for more than {STALLED_AFTER_S} s"
         return True, "ok"
 
-    def on_space(self, free_bytes: int) -> None:
-        """Record the free space. Reports an event when it drops below the minimum, and when it recovers."""
+    def on_space(self, free_bytes: int, elsewhere: Mapping[str, int] | None = None) -> None:
+        """Record the free space. Reports an event when it drops below the minimum, and when it recovers.
+
+        `elsewhere` has the free space of the audit directory. The same minimum applies there, because a node that went
+        on with a full audit disk would have to leave events out.
+        """
         self.free_bytes = free_bytes
-        was_short, self._is_short = self._is_short, free_bytes < self._free_bytes_min
-        found = f"{self._directory}: {free_bytes} bytes free"
-        if self._is_short and not was_short:
-            limit = f"but storage.disk_free_min_bytes is {self._free_bytes_min}"
-            self._report("DISK_SHORT", f"{found}, {limit}; this node refuses new sessions until you free up space")
-        elif was_short and not self._is_short:
+        places = {self._directory: free_bytes, **(elsewhere or {})}
+        before = self._shortage
+        self._shortage = next((place for place in places.items() if place[1] < self._free_bytes_min), None)
+        if self._shortage and not before:
+            directory, left_bytes = self._shortage
+            found = f"{directory}: {left_bytes} bytes free, but storage.disk_free_min_bytes is {self._free_bytes_min}"
+            self._report("DISK_SHORT", f"{found}; this node refuses new sessions until you free up space")
+        elif before and not self._shortage:
+            directory, _ = before
+            found = f"{directory}: {places[directory]} bytes free"
             self._report("DISK_SHORT_OVER", f"{found}, so this node accepts operations again")
         self._note_inodes(self._worker.free_inodes)
 

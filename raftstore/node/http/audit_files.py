@@ -24,8 +24,9 @@ from typing import TYPE_CHECKING
 import orjson
 from aiohttp import web
 
+from raftstore.audit.archived import Span, older_than, overlaps, read_archived
 from raftstore.audit.heads import NO_HEAD, sign_head
-from raftstore.audit.lines import TIME_ENDS, compressed, is_compressed, layout_of, parse_line, position_of
+from raftstore.audit.lines import TIME_ENDS, compressed, first_of, is_compressed, layout_of, parse_line, position_of
 from raftstore.audit.read import PIECE_BYTES, list_files, open_lines, with_archived
 from raftstore.audit.verify import VerifyReport
 from raftstore.errors import RaftstoreError, StorageError, Unavailable
@@ -35,6 +36,7 @@ from raftstore.node.http.bodies import AuditFilesJson, ErrorAnswer, InvalidAnswe
 from raftstore.node.http.roles import caller_of
 from raftstore.node.http.routes import BYTES, ApiAnswer, Handlers, route
 from raftstore.node.http.values import Argument, number_text
+from raftstore.protocol.ops import NUMBER_MAX
 from raftstore.system.disk import OsFile
 from raftstore.system.threads import DaemonExecutor
 from raftstore.transport.certs import READ
@@ -77,9 +79,15 @@ class AuditFileHandlers(Handlers):
         """
 
         def job() -> web.Response:
-            own = _listed(self._own.audit_dir)  # first, because files move from there to the archive
-            files = _sizes(with_archived(own, list(filter(is_compressed, _listed(self._archive))))[-FILES_LISTED_MAX:])
-            return web.Response(body=orjson.dumps(AuditFilesJson(files=files)) + b"\n", content_type="application/json")
+            spans = _archived_from(self._own.audit_dir)
+            own = _listed(self._own.audit_dir)  # before the archive, because files move from here to there
+            paths = with_archived(own, list(filter(is_compressed, _listed(self._archive))))
+            if len(paths) > FILES_LISTED_MAX:  # The omitted files are not missing.
+                paths = paths[-FILES_LISTED_MAX:]
+                spans = overlaps(spans, [(first_of(paths[0]), NUMBER_MAX)])
+            archived = [list(span) for span in older_than(spans, own)[-FILES_LISTED_MAX:]]
+            body = AuditFilesJson(files=_sizes(paths), archived=archived)
+            return web.Response(body=orjson.dumps(body) + b"\n", content_type="application/json")
 
         return await self._do(request, job)
 
@@ -173,6 +181,13 @@ def _paced(job: Callable[[], web.Response]) -> web.Response:
 def _listed(directory: Path) -> list[Path]:
     try:
         return list_files(directory)
+    except FileNotFoundError:
+        return []
+
+
+def _archived_from(directory: Path) -> list[Span]:
+    try:
+        return read_archived(directory)
     except FileNotFoundError:
         return []
 

@@ -98,6 +98,7 @@ class AuditFilesJson(TypedDict):
     """The audit files of a node, including archived ones."""
 
     files: dict[str, int]  #: The size of each file in bytes, by name.
+    archived: list[list[int]]  #: The first and last event of each span that its archive should have.
 
 
 class SignedHeadJson(TypedDict):

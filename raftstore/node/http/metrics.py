@@ -50,6 +50,8 @@ _LEVELS: Mapping[str, tuple[str, str]] = {
     "storage_backlog_bytes": ("raftstore_storage_backlog_bytes", "Bytes waiting to be synced to disk"),
     "disk_free_bytes": ("raftstore_disk_free_bytes", "Free space on the disk that holds the log"),
     "audit_backlog": ("raftstore_audit_backlog_events", "Audit events that are not on disk yet"),
+    "audit_room_bytes": ("raftstore_audit_room_bytes", "Free space on the audit disk, above disk_free_min_bytes"),
+    "audit_growth_bytes": ("raftstore_audit_growth_bytes", "Space that the audit trail should take in the next week"),
     "audit_durable_number": ("raftstore_audit_durable_event", "Number of the last audit event on disk"),
 }
 _PEER_GAUGES: tuple[tuple[str, str, str, float], ...] = (
@@ -120,7 +122,7 @@ def _worker_group(status: Status) -> Metric:
 
 
 def _audit(status: Status) -> Metric:
-    text = "1 if an audit file of this node was lost or deleted for space, or none can be written, otherwise 0"
+    text = "1 if an audit file of this node was lost, or none can be written, otherwise 0"
     return GaugeMetricFamily("raftstore_audit_incomplete", text, value=float(status["audit_problem"] is not None))
 
 
