@@ -341,6 +341,27 @@ def test_an_incomplete_audit_trail_is_a_ticket(tmp_path, real):
     recording.assert_raised(["ticket audit_incomplete vpn-3"], by="severity,cause,instance")
 
 
+def audit_space(room_gib, growth_gib):
+    return {"counters": {"audit_room_bytes": int(room_gib * 2**30), "audit_growth_bytes": int(growth_gib * 2**30)}}
+
+
+@pytest.mark.parametrize(
+    ("space", "duration_s", "causes", "alerts"),
+    [
+        (audit_space(3, 4), LONGEST_WAIT_S + 40, {Cause.AUDIT_FILLS_DISK}, ["ticket RaftstoreAuditFillsDisk vpn-3"]),
+        (audit_space(3, 4), 240, {Cause.AUDIT_FILLS_DISK}, []),
+        (audit_space(5, 4), LONGEST_WAIT_S + 40, set(), []),
+        (audit_space(0.1, 0), PAGE_WITHIN_S, set(), ["page RaftstoreDiskFillsUp vpn-3"]),
+    ],
+    ids=["less than a week", "only briefly", "more than a week", "a nearly full audit disk"],
+)
+def test_the_audit_disk_raises_a_ticket_before_it_pages(tmp_path, real, space, duration_s, causes, alerts):
+    """The other nodes report no figures, as those of the last release."""
+    views = changed(real, ({}, {}, space))
+    assert causes_in(views) == causes
+    recorded(tmp_path, real, views, duration_s).assert_raised(alerts, by="severity,alertname,instance")
+
+
 @pytest.mark.parametrize(("holder", "alerts"), [({}, []), (REFUSES, ["RaftstoreAllClientsRefused"])])
 def test_refused_clients_page_if_no_other_one_is_served(tmp_path, gateways, holder, alerts):
     recording = recorded(tmp_path, gateways, changed(gateways, (holder, REFUSES, {})), 80)

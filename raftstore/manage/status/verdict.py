@@ -14,6 +14,7 @@ from raftstore.manage.cluster import OPERATOR
 from raftstore.manage.errors import CHECK_DNS, USE_OWN_RELEASE
 from raftstore.manage.starting import runs_as_services, service_start
 from raftstore.manage.status.callers import about_due_callers
+from raftstore.manage.status.audit_space import about_audit_space
 from raftstore.manage.status.causes import Cause, Condition, condition_of
 from raftstore.manage.status.conntrack import about_full_owners, about_full_standbys
 from raftstore.manage.status.drained_nodes import drained_standbys, drained_survivors
@@ -139,6 +140,8 @@ def problems(views: Views, config: ClusterConfig | None = None) -> Iterator[Prob
     if config is not None and (unenforced := about_unenforced(views, config)):
         yield Problem(Cause.REVOCATION_UNENFORCED, *unenforced)
     yield from missing_standby(views)
+    if audit_space := about_audit_space(views):
+        yield Problem(Cause.AUDIT_FILLS_DISK, audit_space)
     yield from due_certificates(views)
     yield from _incomplete_trails(views)
 
