@@ -1,9 +1,9 @@
 """Disk faults: errors and latency while the node runs, and corruption or wipes while it is stopped.
 
 A node may exit when its disk fails, and is restarted once the disk works. A node whose files were damaged may refuse to
-start, now or later. It is then rebuilt, either immediately or when the faults are healed: it restarts with an empty
-disk, and the history records that. Only one disk at a time is damaged or wiped, because the cluster guarantees only the
-data that a majority has on disk.
+start, now or later. It is then rebuilt by the next wait for the nodes: it restarts with an empty disk, and the history
+records that. Only one disk at a time is damaged or wiped, because the cluster guarantees only the data that a majority
+has on disk.
 """
 
 import asyncio
@@ -18,8 +18,7 @@ from raftstore.testing.waiting import WaitFailed, until
 
 ERRORS = {"write-eio": ("writes", "EIO"), "full": ("writes", "ENOSPC"), "sync-eio": ("syncs", "EIO")}
 DAMAGES = ("flip", "truncate")
-START_WAIT_S = 6.0  # how long a node may need to detect damaged files and exit
-EXIT_WAIT_S = 0.5  # how long a process may keep running after a failed write
+EXIT_WAIT_S = 0.5  # Most processes exit this soon after a failed write, so they restart when their fault ends.
 POLL_S = 0.1
 DAMAGED_BYTES_MIN = 8_192  # smaller files are not damaged
 SNAPSHOT_SHARE = 0.5  # the share of corruptions that hit a snapshot, if there is one
@@ -51,7 +50,7 @@ class Disk:
         nodes = [await named(cluster, target) for target in detail["targets"]]
         form = detail["form"]
         if form in DAMAGES:
-            return await self._damage(cluster, nodes[0], detail)
+            return self._damage(cluster, nodes[0], detail)
         for node in nodes:
             shim = cluster.shims[node]
             if form != "slow":
@@ -64,29 +63,20 @@ class Disk:
                 shim.fail_syncs(ERRORS[form][1])
         return Done(nodes, {"form": form, **({"delay_ms": detail["delay_ms"]} if form == "slow" else {})})
 
-    async def _damage(self, cluster: FaultyCluster, node: str, detail: Detail) -> Done:
+    def _damage(self, cluster: FaultyCluster, node: str, detail: Detail) -> Done:
         check_whole(cluster)
-        cluster.changing.add(node)
-        cluster.may_end.add(node)
-        try:
-            cluster.kill(node)
-            what = damage(cluster.data_dir(node), detail["form"], detail["file"], detail["place"])
-            if what is None:
-                raise NotNow(f"{node} has no file yet that could be damaged")
+        cluster.kill(node)
+        what = damage(cluster.data_dir(node), detail["form"], detail["file"], detail["place"])
+        if what is not None:
             cluster.damaged.add(node)
             cluster.lost_disks.add(node)  # `FaultyCluster.note_serving` removes it
-            cluster.start(node)
-            await judged_its_files(cluster, node)
-            refused = cluster.refuses(node) is not None
-            if refused:
-                cluster.rebuild(node)
-        finally:
-            cluster.changing.discard(node)
-        return Done([node], {"form": detail["form"], "file": what, "refused_to_start": refused})
+        cluster.start(node)
+        if what is None:
+            raise NotNow(f"{node} has no file yet that could be damaged")
+        return Done([node], {"form": detail["form"], "file": what})
 
     async def stop(self, cluster: FaultyCluster, detail: Detail) -> None:
         await self.heal(cluster)
-        await rebuild_refusing(cluster)
         await back(cluster)
 
     async def heal(self, cluster: FaultyCluster) -> None:
@@ -95,46 +85,23 @@ class Disk:
         ailing = set(cluster.may_end)
         if ailing:
             await asyncio.sleep(EXIT_WAIT_S)  # a node that has just hit the error may be about to exit
+        cluster.had_disk_errors |= ailing
         cluster.start_all()
         cluster.may_end -= ailing
 
 
-async def judged_its_files(cluster: FaultyCluster, node: str) -> None:
-    """Wait until a node that was started responds or exits, with a timeout."""
-
-    async def answers_or_has_ended() -> bool:
-        return not cluster.is_running(node) or await cluster.status(node) is not None
-
-    with contextlib.suppress(WaitFailed):
-        await until(answers_or_has_ended, within_s=START_WAIT_S, poll_s=POLL_S)
-
-
-async def rebuild_refusing(cluster: FaultyCluster) -> None:
-    """Rebuild every node that refuses its damaged files, one after another.
-
-    A node stays down until the next call if another node still lacks its data after the time that `back` waits.
-    """
-    for node in sorted(cluster.damaged - cluster.changing - cluster.without_power):
-        await judged_its_files(cluster, node)
-        if cluster.refuses(node) is None:
-            continue
-        await back(cluster, besides=node)
-        if cluster.lost_disks <= {node} and cluster.refuses(node) is not None:
-            cluster.rebuild(node)
-
-
-async def back(cluster: FaultyCluster, besides: str | None = None) -> None:
+async def back(cluster: FaultyCluster) -> None:
     """Wait a bounded time for all nodes that lost their disks to recover. Until then no other disk may be lost."""
 
     async def are_back() -> bool:
         for node in sorted(cluster.lost_disks):
             if await cluster.serves(node):
                 cluster.note_serving(node)
-        return not cluster.lost_disks - {besides}
+        cluster.revive()
+        return not cluster.lost_disks
 
-    if cluster.lost_disks - {besides}:
-        with contextlib.suppress(WaitFailed):
-            await until(are_back, within_s=BACK_WAIT_S, poll_s=POLL_S)
+    with contextlib.suppress(WaitFailed):
+        await until(are_back, within_s=BACK_WAIT_S, poll_s=POLL_S)
 
 
 def damage(data_dir: Path, form: str, which: float, place: float) -> str | None:

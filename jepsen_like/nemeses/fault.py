@@ -6,16 +6,19 @@ in part. `heal` may be called at any time, and must undo all faults of the famil
 """
 
 import asyncio
+import contextlib
 import random
 from collections.abc import Sequence
 from typing import Any, NamedTuple, Protocol
 
+from jepsen_like.cluster.cluster import READY_WAIT_S
 from jepsen_like.cluster.faulty import FaultyCluster
+from raftstore.testing.waiting import WaitFailed, until
 
 Detail = dict[str, Any]  # plain JSON
 
 LEADER = "leader"  # placeholder for the leader at the time the fault starts
-REFUSED_WAIT_S = 10.0  # how long a node may need to log why it must not serve
+REFUSED_WAIT_S = 10.0  # how long a node may need to log why it must not serve, once its process is up
 POLL_S = 0.1
 
 
@@ -99,6 +102,12 @@ async def started_to_be_refused(cluster: FaultyCluster, node: str, words: str) -
     log = cluster.directory / f"{node}.log"
     before = log.stat().st_size
     cluster.start(node)
+
+    async def is_up_or_gone() -> bool:
+        return log.stat().st_size > before or not cluster.is_running(node) or await cluster.answers(node)
+
+    with contextlib.suppress(WaitFailed):
+        await until(is_up_or_gone, within_s=READY_WAIT_S, poll_s=POLL_S)
     reaches_others = True
     for _ in range(round(REFUSED_WAIT_S / POLL_S)):
         for line in log.read_bytes()[before:].decode(errors="replace").splitlines():

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from jepsen_like.checkers.availability import sides_of
 from jepsen_like.cluster.faulty import FaultyCluster
-from jepsen_like.nemeses.disk import BACK_WAIT_S, Disk, Wipe, rebuild_refusing
+from jepsen_like.nemeses.disk import Disk, Wipe, back
 from jepsen_like.nemeses.fault import Detail, Nemesis, NotNow
 from jepsen_like.nemeses.machines import Clock, Kill, Leader, Pause, Power
 from jepsen_like.nemeses.members import Members
@@ -46,7 +46,6 @@ FAULT_S = (1.0, 6.0)  # some shorter than a lease, some longer
 CALM_AT_END_S = 2.0
 HEAL_WAIT_S = 90.0  # for one family; a cluster may have to be restored
 UNDO_AGAIN_S = 0.5
-REBUILD_WAIT_S = 3 * BACK_WAIT_S
 
 Record = Callable[[str, dict[str, Any]], None]
 
@@ -186,11 +185,11 @@ class Nemeses:
         self._cluster.changing.clear()
         self._record("heal", {"kind": ALL, "effective": False, "nodes": [], "detail": {}})
         problems = []
-        steps = [(name, HEAL_WAIT_S, nemesis.heal) for name, nemesis in NEMESES.items()]
-        steps.append(("rebuild", REBUILD_WAIT_S, rebuild_refusing))  # last, because only started nodes can refuse
-        for name, wait_s, step in steps:
+        steps = [(name, nemesis.heal) for name, nemesis in NEMESES.items()]
+        steps.append(("rebuild", back))  # last, because only started nodes can refuse
+        for name, step in steps:
             try:
-                async with asyncio.timeout(wait_s):
+                async with asyncio.timeout(HEAL_WAIT_S):
                     await step(self._cluster)
             except Exception as problem:  # reported below, after all other steps
                 problems.append(f"{name}: {problem!r}")

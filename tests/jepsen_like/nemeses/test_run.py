@@ -50,8 +50,9 @@ class Nothing:
 
     def __init__(self) -> None:
         self.changing = {"n1"}
-        self.damaged: set[str] = set()
-        self.without_power: set[str] = set()
+        self.lost_disks: set[str] = set()
+
+    def revive(self) -> None: ...
 
 
 def carried_out(monkeypatch: pytest.MonkeyPatch, fakes: Sequence[Fake], *, heals: bool = False) -> list[Any]:

@@ -54,6 +54,12 @@ class Cluster:
     def with_quorum(self) -> dict[str, bool]:
         return dict.fromkeys(self.node_ids, True)
 
+    def is_running(self, node: str) -> bool:
+        return True
+
+    async def answers(self, node: str) -> bool:
+        return True
+
     async def serves(self, node: str) -> bool:
         return True
 
@@ -109,6 +115,22 @@ def test_an_old_release_that_logs_nothing_is_a_surprise(tmp_path: Path, monkeypa
     monkeypatch.setattr(fault, "REFUSED_WAIT_S", 0.2)
     (found,) = surprises(tmp_path, lambda cluster: start_outdated(cluster, "n2"))
     assert found == "n2 should have been refused, but logged no refusal: the end of the log"
+
+
+def test_an_old_release_that_starts_slowly_is_no_surprise(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It logs its refusal only after more polls than a running node gets."""
+    monkeypatch.setattr(fault, "REFUSED_WAIT_S", fault.POLL_S)
+    asked = []
+
+    async def answers(_cluster: Cluster, node: str) -> bool:
+        asked.append(node)
+        if len(asked) == 3:
+            with (tmp_path / "n2.log").open("a") as log:
+                log.write(upgrade.NEEDED)
+        return False
+
+    monkeypatch.setattr(Cluster, "answers", answers)
+    assert surprises(tmp_path, lambda cluster: start_outdated(cluster, "n2")) == []
 
 
 def test_an_old_release_that_serves_is_a_surprise(tmp_path: Path) -> None:
