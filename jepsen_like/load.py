@@ -34,6 +34,11 @@ class Recorder:
         self._began_ns = time.monotonic_ns()
         self.counts = dict.fromkeys(("invoke", "ok", "fail", "info"), 0)
 
+    @property
+    def began_s(self) -> float:
+        """The `time.monotonic()` at which the run began."""
+        return self._began_ns / 1e9
+
     def now_ns(self) -> int:
         """Nanoseconds since the run began."""
         return time.monotonic_ns() - self._began_ns

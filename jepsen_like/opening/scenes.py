@@ -49,7 +49,7 @@ class _Step(NamedTuple):
 class Transcript:
     """The steps of all takes. One scene may find that a call of another has broken a rule."""
 
-    began_s: float = field(default_factory=time.monotonic)
+    began_s: float = field(default_factory=time.monotonic)  # Their times count from here.
     steps: list[_Step] = field(default_factory=list)
 
 
@@ -146,13 +146,15 @@ async def play[Stage](
     stage: Stage,
     settle: Callable[[], Awaitable[None]],
     record: Record,
+    began_s: float | None = None,
 ) -> None:
     """Play the scenes by their turns, and otherwise in their order.
 
     Call `announce` first. `settle` waits until the cluster serves, and runs before each take, or once for takes
-    that begin together. Its errors end the opening.
+    that begin together. Its errors end the opening. If the run has a timeline, `began_s` is the `time.monotonic()` at
+    which that begins, so that the steps have the same times.
     """
-    transcript = Transcript()
+    transcript = Transcript(time.monotonic() if began_s is None else began_s)
 
     async def take_of(scene: Scene[Stage]) -> str:
         missed = await _one_take(scene, stage, Take(scene.name, record, transcript))

@@ -252,9 +252,8 @@ def _parameters(material: Material) -> str:
         if name not in ("plan", "remarks")
     ]
     plan = material.test.get("plan")
-    parts = (
-        "" if plan is None else f"<details><summary>fault schedule</summary><pre>{_text(_plan(plan))}</pre></details>"
-    )
+    title = "planned faults, in seconds since the load began"
+    parts = "" if plan is None else f"<details><summary>{title}</summary><pre>{_text(_plan(plan))}</pre></details>"
     return (
         f'<h2>Parameters</h2><div class="scroll"><table id="test">{"".join(rows)}</table></div>{parts}' if rows else ""
     )

@@ -39,7 +39,7 @@ def broken_trials(events: Iterable[Event]) -> Iterator[tuple[int, Mapping[str, A
 
 
 def words_of(step: Mapping[str, Any]) -> str:
-    """Return a step without its times, which count from the first scene."""
+    """Return a step without its times, which the timeline shows itself."""
     return str(step["text"]).partition(" s  ")[2]
 
 

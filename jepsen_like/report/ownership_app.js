@@ -132,6 +132,8 @@ function buildLegend() {
 
 // -- choosing a lane, a moment, a problem ------------------------------------------------------------------------------
 
+let problemPlace = -1; // of the anomaly that was shown last, by whatever means
+
 function pick(lane, step, at) {
   if (view.lane && buttons.get(view.lane)) { buttons.get(view.lane).setAttribute("aria-pressed", "false"); buttons.get(view.lane).tabIndex = -1; }
   if (visible[0]) buttons.get(visible[0]).tabIndex = -1;
@@ -139,6 +141,7 @@ function pick(lane, step, at) {
   buttons.get(lane).setAttribute("aria-pressed", "true");
   buttons.get(lane).tabIndex = 0;
   const found = lane.steps[step];
+  if (found?.kind === "bad") problemPlace = data.problems.findIndex(({ row }) => row === found.row);
   if (found && (found.at < view.from || found.at > view.to)) { const half = (view.to - view.from) / 2; look(found.at - half, found.at + half); }
   const said = found ? `${step + 1} of ${lane.steps.length}: ${sayStep(found)}` : `${lane.steps.length} events; use the arrow keys to step through them`;
   const moment = found ? found.at : at;
@@ -161,7 +164,6 @@ function show(lane, at, span, step = -1) {
   pick(lane, step, at);
 }
 
-let problemPlace = -1;
 function problem(by) {
   const found = data.problems;
   problemPlace = problemPlace < 0 && by < 0 ? found.length - 1 : (problemPlace + by + found.length) % found.length;

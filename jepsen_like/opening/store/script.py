@@ -57,10 +57,12 @@ def skip(why: str, record: Record) -> None:
     scenes.announce(*scenes.select(SCENES, lambda _scene: why), record)
 
 
-async def play(cluster: FaultyCluster, faults: Collection[str], played: set[str], record: Record) -> None:
+async def play(
+    cluster: FaultyCluster, faults: Collection[str], played: set[str], record: Record, began_s: float
+) -> None:
     """Play the scenes that need only these requested `faults`, except those that an earlier run has `played`.
 
-    This adds the names of its scenes to `played`.
+    This adds the names of its scenes to `played`. `began_s` is as for `scenes.play`.
     """
 
     def why_not(scene: Scene[Stage]) -> str:
@@ -78,6 +80,6 @@ async def play(cluster: FaultyCluster, faults: Collection[str], played: set[str]
     scenes.announce(chosen, left_out, record)
     stage = Stage(cluster)
     try:
-        await scenes.play(chosen, stage, stage.settle, record)
+        await scenes.play(chosen, stage, stage.settle, record, began_s)
     finally:
         await stage.close()
