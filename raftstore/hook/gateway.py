@@ -12,6 +12,7 @@ arguments, and with the session as JSON on standard input:
   `health.py` says what follows from a fault.
 - `refuse`, likewise (`refusals.py`): an `attach` has failed. Send that login to its next gateway.
 - `instances`, likewise (`admission.py`): print where the VPN listens, and whom its files deny.
+- `unasked`, likewise (`logins.py`): the VPN has admitted these connections without an `attach`.
 
 **Why no other gateway carries a client while this one does.** Another gateway may start in four cases:
 
@@ -253,6 +254,7 @@ class Hook:
 
     def _note_bound(self, session: Session) -> None:
         self._clients.note_bound(session)
+        self._watch.note_bound(session)
 
     async def _release(self, session_id: str, current: Session | None) -> None:
         """Call `release`. The current session may name another gateway's connection, which means nothing here."""

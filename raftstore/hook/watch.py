@@ -1,4 +1,4 @@
-"""Watches the VPN behind a hook, and corrects what its scripts have missed. `comparison.py` finds that.
+"""Watches the VPN behind a hook, and corrects what its scripts have missed. `comparison.py` and `logins.py` find that.
 
 **Why no correction makes two owners.** None of them grants a session or moves the gate. A `release` only stops packets,
 and so does the detach for two connections, which releases first. `absent.py` has the argument for a session
@@ -13,7 +13,7 @@ import logging
 import math
 import os
 from collections import deque
-from collections.abc import Awaitable, Callable, Set
+from collections.abc import Awaitable, Callable, Mapping, Set
 from itertools import islice
 from typing import NamedTuple
 
@@ -22,6 +22,7 @@ from raftstore.gateway.checks import Fault, HealthCheck
 from raftstore.gateway.loops import COMPARE_S, Loops
 from raftstore.gateway.sessions import GatewaySessions
 from raftstore.hook.absent import NO_CLIENT, AbsentClients
+from raftstore.hook.admission import INSTANCES
 from raftstore.hook.comparison import (
     NOTHING,
     Connections,
@@ -32,6 +33,7 @@ from raftstore.hook.comparison import (
     parse_list,
     with_known_names,
 )
+from raftstore.hook.logins import Login, Logins
 from raftstore.hook.program import HookBusyError, HookError, HookProgram, HookReasonError
 from raftstore.node.gateway_api import GatewayApi
 from raftstore.status import GatewayStatus
@@ -46,6 +48,7 @@ REPLACE_MAX_S = 7.0  # how long a VPN may take to end an earlier connection. The
 CORRECTIONS_AT_ONCE = 8  # Further corrections queue, so that they leave the hook room for moves.
 INCIDENT_SHOWN_S = 600.0  # how long the status names a client that the VPN should not have served
 INCIDENTS_SHOWN_MAX = 3  # The status names so many of these clients, the latest first. The log has all.
+UNASKED_MAX = 32  # The hook learns of so many such connections in one list. The others are only released.
 TWO_CONNECTIONS = "TWO_CONNECTIONS"  # the detach reason for a session that has kept several connections
 NO_VERDICT_FROM = 126  # From this exit status on, a shell reports a program that was killed or could not start.
 VPN = "the VPN"  # the name in the log of the loop that calls `check`
@@ -58,6 +61,10 @@ VPN_ADVICE = (
 STRAY_ADVICE = (
     "Its connect script has most likely not called `raftstore session attach`. "
     "OpenVPN runs only the last `client-connect` line, so chain your own script"
+)
+RENAMED_ADVICE = (
+    "Other gateways do not know its new name. "
+    "Do not combine OpenVPN's `override-username` with `username-as-common-name`"
 )
 
 log = logging.getLogger("raftstore.hook")
@@ -107,6 +114,8 @@ class VpnWatch:
         self._list_has_turn = HealthCheck(fall=LIST_YIELDS_MAX)
         self._has_list = False
         self._survey = NOTHING
+        self._logins = Logins()
+        self._renamed: Mapping[str, str] = {}  # the session id that each renamed connection has logged in with
         self._listed_s = 0.0  # when the list of that survey was requested
         self._due: deque[Difference] = deque()  # according to that survey
         self._departed: deque[Difference] = deque()  # These wait for releases, and must not hold up the others.
@@ -146,6 +155,11 @@ class VpnWatch:
         """Give the client of a session that has arrived time to follow."""
         if self._has_list:
             self._arrived_s[session_id] = self._now_s()
+
+    def note_bound(self, session: Session) -> None:
+        """Expect a connection for this binding."""
+        if self._has_list and session.binding is not None:
+            self._logins.note(Login(session.session_id, session.binding.transport_id))
 
     def connections_of(self, session_id: str) -> list[str]:
         """Return the connections that the last list has shown for this id, whatever they are called now."""
@@ -221,8 +235,12 @@ class VpnWatch:
         attached = await self._store.attached_here()
         held = set(self._store.held())  # first, so that `unsettled` knows of each session that is missing here
         survey = Survey(connections, attached, held, await self._unsettled(), self._awaited(connections, listed_s))
-        differences = await asyncio.to_thread(compare, self._survey, survey)
+        previous = self._survey
+        differences, findings = await asyncio.to_thread(
+            lambda: (compare(previous, survey), self._logins.review(survey))
+        )
         self._survey = survey
+        self._renamed = findings.renamed
         self._listed_s = listed_s
         self._tried_s = {one.name: self._tried_s[one.name] for one in differences if one.name in self._tried_s}
         # A correction that keeps failing must not hold up the others.
@@ -230,6 +248,18 @@ class VpnWatch:
             (self._departed if difference.kind is Kind.DEPARTED else self._due).append(difference)
         for name in (*CORRECTORS, DEPARTURES):
             self._loops.hurry(name)
+        if findings.unasked and self._program.declares("unasked"):
+            await self._tell_of_unasked(dict(islice(findings.unasked.items(), UNASKED_MAX)))
+
+    async def _tell_of_unasked(self, names: Mapping[str, str]) -> None:
+        """Let the hook send these connections away, and decide whether their instances are still safe."""
+        for name in dict.fromkeys(names.values()):
+            self._report(name, f"its VPN has admitted {name!r} without asking. {STRAY_ADVICE}")
+        try:
+            await self._program.call("unasked", {"connections": list(names)})
+        except HookError as problem:
+            log.warning("%s cannot send away the clients that have not asked: %s", self._node.node_id, problem)
+        self._loops.hurry(INSTANCES)
 
     def _awaited(self, connections: Connections, listed_s: float) -> set[str]:
         """Return the sessions that still wait for their clients, and forget the other arrivals."""
@@ -309,14 +339,18 @@ class VpnWatch:
         async with self._sessions.lock(name):
             if self._node.owns(name):
                 return
-            client = {"session_id": name, "connections": sorted(survey.connections.up[name])}
+            connections = sorted(survey.connections.up[name])
+            session_id = next(filter(None, map(self._renamed.get, connections)), None)
             try:
-                await self._program.call("release", client)
+                await self._program.call("release", {"session_id": name, "connections": connections})
             except HookError as problem:
                 outcome = f"serves {name!r} without a session, and it cannot be released: {problem}"
             else:
                 outcome = f"has served {name!r} without a session, so that client was released"
-        self._report(name, f"its VPN {outcome}. {STRAY_ADVICE}")
+        if session_id is None:
+            self._report(name, f"its VPN {outcome}. {STRAY_ADVICE}")
+        else:
+            self._report(name, f"its VPN has renamed {session_id!r} after its login, and {outcome}. {RENAMED_ADVICE}")
 
     async def _end_earlier_connections(self, name: str, survey: Survey) -> None:
         """Tell the program which connection has the session. That needs no second list, because the client stays."""

@@ -21,11 +21,13 @@ def write_script(path, text):
 
 
 async def test_clients_of_a_foreign_connect_script_are_released_and_reported():
-    """It has replaced ours at the UDP instances. Alice has also logged in properly, over TCP."""
+    """Its hook does not declare `unasked`, so nothing closes. Alice has also logged in properly, over TCP."""
     ours = "client-connect /etc/raftstore/client-connect\n"
     tcp = TCP._replace(settings=ours + TCP.settings)
     site = OpenVpnGateways(UDP._replace(settings="client-connect /bin/true"), tcp)
     site.server = site.server.replace(ours, "")
+    site.scripts = shutil.copytree(SCRIPTS, site.directory / "scripts")
+    write_script(site.scripts / "hook", (SCRIPTS / "hook").read_text().replace(" routes unasked", " routes"))
     async with site:
         proper = await site.log_in("alice", 1, TCP)
         strays = [await site.log_in("alice", 2)]
