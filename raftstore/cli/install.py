@@ -1,8 +1,10 @@
 """`raftstore bundle` writes one file for each machine, on which `install`, `unpack` and `uninstall` run."""
 
 import logging
+import os
 import sys
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -10,10 +12,11 @@ import raftstore.install as library
 from raftstore.cli.doctor import check_lines
 from raftstore.cli.output import print_progress, print_step
 from raftstore.cli.paths import TypedPath
-from raftstore.cli.run import gateway_options
+from raftstore.cli.run import ProgramPath, gateway_options
 from raftstore.cli.target import STDIN, Target, common_options, file_or_stdin
 from raftstore.doctor import Report, Verdict
 from raftstore.hook.places import GatedPlace
+from raftstore.install.scripts import is_packaged_hook
 from raftstore.manage.bundles.writing import how_to_install, write_bundle
 from raftstore.system.platform import require_linux, require_node_platform
 
@@ -32,6 +35,16 @@ allow_older_option = click.option(
 interface_option = click.option(
     "--interface", metavar="NAME", help='The interface to use for "auto" in cluster.conf. [default: detected]'
 )
+
+
+class _HookPath(ProgramPath):
+    """A program, or the place at which `install` puts the hook for OpenVPN."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Return the absolute path."""
+        if is_packaged_hook(value, library.Machine()) and not os.path.lexists(value):
+            return os.path.realpath(value)
+        return super().convert(value, param, ctx)
 
 
 @click.command()
@@ -60,7 +73,7 @@ def bundle(target: Target, names: tuple[str, ...]) -> None:
 @allow_path_option
 @allow_older_option
 @interface_option
-@gateway_options
+@gateway_options(_HookPath())
 @click.option("--no-options", is_flag=True, help="Run the service without the five options above from now on.")
 def install(
     file: str,
@@ -91,6 +104,9 @@ def install(
 
     --drain, --no-gate, --hook, --gate and --announce are passed to the service, as in `raftstore run`. They are
     remembered until you give any of them again, which replaces them all.
+
+    With --hook /etc/raftstore/hook, it writes the scripts for OpenVPN there, unless that file is a hook of your own. It
+    replaces unedited copies from earlier releases, and names edited ones.
 
     \b
       sudo raftstore install vpn-2.bundle
@@ -177,8 +193,8 @@ def _show_checks(report: Report) -> None:
 def uninstall(dry_run: bool) -> None:
     """Stop this machine's node, and remove its kernel state and its systemd unit.
 
-    Its data, configuration, keys and cluster membership are kept, and `raftstore install` brings it back. To remove it
-    from the cluster, run `raftstore member remove` first. Without systemd, stop the node yourself beforehand.
+    Its data, configuration, keys, scripts and cluster membership are kept, and `raftstore install` brings it back. To
+    remove it from the cluster, run `raftstore member remove` first. Without systemd, stop the node yourself beforehand.
 
     The gate of a node with --hook stays closed until its VPN is stopped, because other gateways may be serving its
     clients. It names any other gate, such as a container's, and fails if that is all it finds.

@@ -41,40 +41,51 @@ def gate_option(text: str) -> Option:
     )
 
 
-_GATEWAY_OPTIONS: tuple[Option, ...] = (
-    click.option(
-        "--drain", is_flag=True, help="Before stopping, move all sessions to other nodes. Not for sticky nodes."
-    ),
-    click.option(
-        "--no-gate",
-        is_flag=True,
-        help="Run without the eBPF gate. If the node fails, its clients wait for an operator.",
-    ),
-    click.option(
-        "--hook",
-        type=TypedPath(exists=True, dir_okay=False, executable=True, resolve_path=True),
-        metavar="PROGRAM",
-        help="Act as a gateway for any VPN. The program admits and blocks clients.",
-    ),
-    gate_option("With --hook: let packets pass here only while this node holds its lease. Repeat it for each device."),
-    click.option(
-        "--announce",
-        type=TypedPath(exists=True, dir_okay=False, executable=True, resolve_path=True),
-        metavar="PROGRAM",
-        help="In floating mode: the program that moves the virtual IP here. It gets the address, node and epoch.",
-    ),
-)
+class ProgramPath(TypedPath):
+    """The absolute path of a program that exists."""
+
+    def __init__(self) -> None:
+        super().__init__(exists=True, dir_okay=False, executable=True, resolve_path=True)
 
 
-def gateway_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the options that `RunOptions` holds to a command."""
-    for option in reversed(_GATEWAY_OPTIONS):
-        command = option(command)
-    return command
+def gateway_options(hook_type: ProgramPath) -> Option:
+    """Return a decorator that adds the options which `RunOptions` holds to a command."""
+    options = (
+        click.option(
+            "--drain", is_flag=True, help="Before stopping, move all sessions to other nodes. Not for sticky nodes."
+        ),
+        click.option(
+            "--no-gate",
+            is_flag=True,
+            help="Run without the eBPF gate. If the node fails, its clients wait for an operator.",
+        ),
+        click.option(
+            "--hook",
+            type=hook_type,
+            metavar="PROGRAM",
+            help="Act as a gateway for any VPN. The program admits and blocks clients.",
+        ),
+        gate_option(
+            "With --hook: let packets pass here only while this node holds its lease. Repeat it for each device."
+        ),
+        click.option(
+            "--announce",
+            type=ProgramPath(),
+            metavar="PROGRAM",
+            help="In floating mode: the program that moves the virtual IP here. It gets the address, node and epoch.",
+        ),
+    )
+
+    def add_options(command: Callable[..., None]) -> Callable[..., None]:
+        for option in reversed(options):
+            command = option(command)
+        return command
+
+    return add_options
 
 
 @click.command()
-@gateway_options
+@gateway_options(ProgramPath())
 @click.option(
     "--health-port",
     type=click.IntRange(0, 65_535),

@@ -2,7 +2,7 @@
 
 The hook's word `instances` says where the VPN listens, and whom its files deny. The connect script describes each
 login. If it says nothing, only its session id is checked. This module only refuses logins and ends connections, so it
-cannot make two owners.
+cannot make two owners. Our own scripts from before 0.11.0 describe nothing, so nobody is admitted through them.
 
 **Why an admitted client is behind the gate.** The script takes the places from the running VPN itself. The `attach`
 begins only after the gate is on all of them. A device that is recreated later belongs to a new process of the VPN.
@@ -28,6 +28,7 @@ from raftstore.hook.denials import DENIALS, Changes, Denial, Origin, SharedDenia
 from raftstore.hook.instances import DENIALS_MAX, Instance, Login, Place, parse_instances, parse_login
 from raftstore.hook.places import GatedPlaces
 from raftstore.hook.program import HookBusyError, HookError, HookProgram
+from raftstore.hook.scripts import HOOK, Age, Copy, copies_beside
 from raftstore.node.gateway_api import GatewayApi
 from raftstore.protocol.ops import ID_CHARS_MAX, TABLE_VALUE_BYTES_MAX
 from raftstore.types import Binding, Reason, Table
@@ -43,6 +44,7 @@ DENIED = "DENIED"  # the detach reason for the connection of a denied client
 
 # The loops' names in the log
 INSTANCES = "the VPN's instances"
+SCRIPTS = "its scripts"
 SHARING = "sharing its denials"
 EVICTION = "the clients that are denied"
 
@@ -78,6 +80,10 @@ class Admission:
         self._deadline = deadline
         self._lifecycle = lifecycle
         self._has_instances = False  # whether the program declares that word
+        self._copies: list[
+            Copy
+        ] = []  # of the packaged scripts. It is replaced as a whole, because any thread reads it.
+        self._has_started_unsafe = False  # whether the hook was too old then to declare its words
         self._output = b""
         self._instances: dict[str, Instance] | None = None
         self._is_readable = HealthCheck(fall=INSTANCES_FALL)
@@ -96,6 +102,11 @@ class Admission:
     async def start(self) -> None:
         """Look at the VPN once, and then periodically. Call this before the gate first opens."""
         self._has_instances = self._program.declares("instances")
+        self._copies = copies_beside(self._program.path)
+        self._has_started_unsafe = any(copy.name == HOOK and copy.age is Age.UNSAFE for copy in self._copies)
+        if self._copies:
+            self._close_if_unsafe()
+            self._loops.repeat(SCRIPTS, self._examine_scripts, INSTANCES_INTERVAL_S)
         if self._has_instances:
             await self._loops.attempt(INSTANCES, self._survey)
             self._loops.repeat(INSTANCES, self._survey, INSTANCES_INTERVAL_S)
@@ -104,7 +115,17 @@ class Admission:
 
     def why_unsafe(self) -> str | None:
         """Return why the VPN must not get any packets, or None."""
-        return next(filter(None, (one.why_unsafe for one in (self._instances or {}).values())), None)
+        of_instances = (one.why_unsafe for one in (self._instances or {}).values())
+        return self._why_scripts_are_unsafe() or next(filter(None, of_instances), None)
+
+    def _why_scripts_are_unsafe(self) -> str | None:
+        if unsafe := next((copy for copy in self._copies if copy.age is Age.UNSAFE), None):
+            return unsafe.problem() + (". Then restart the node" if self._has_started_unsafe else "")
+        return "it has started with a hook from before 0.11.0. Restart the node" if self._has_started_unsafe else None
+
+    def _close_if_unsafe(self) -> None:
+        if (why := self.why_unsafe()) and self._lifecycle.may_resign:
+            self._lifecycle.give_up(why)  # Only the gate stops the clients that the connect script never sees.
 
     def warnings(self) -> list[str]:
         """Return what an operator must know. Thread-safe."""
@@ -112,6 +133,9 @@ class Admission:
         recent = (place for place, at_s in self._ungated.copy().items() if at_s > since_s)
         found = [f"it refuses logins, because {self._why_ungated(p)}" for p in recent if not self._places.covers(p)]
         found += dict.fromkeys(warning for one in (self._instances or {}).values() for warning in one.warnings)
+        found += [copy.problem() for copy in self._copies if copy.age is Age.OUTDATED]
+        if (why := self._why_scripts_are_unsafe()) and why != self._lifecycle.resignation:
+            found.append(why)
         faults = self._is_readable.fault, self._is_shared.fault
         return found + [fault.why for fault in faults if fault] + self._warnings
 
@@ -152,6 +176,10 @@ class Admission:
         return f"its VPN uses {place}, which the gate does not cover: {self._places.why_uncovered(place)}"
 
     # --- asking the hook ----------------------------------------------------------------------------------------------
+    async def _examine_scripts(self) -> None:
+        self._copies = await asyncio.to_thread(copies_beside, self._program.path)
+        self._close_if_unsafe()
+
     async def _survey(self) -> None:
         try:
             instances = await self._ask()
@@ -162,8 +190,7 @@ class Admission:
             raise
         self._is_readable.note(next(_unshared(instances), None))
         self._instances = instances
-        if (why := self.why_unsafe()) and self._lifecycle.may_resign:
-            self._lifecycle.give_up(why)  # Only the gate stops the clients that the connect script never sees.
+        self._close_if_unsafe()
         if self._deadline.gate is not None:
             await self._places.extend(self._deadline.gate, {p for one in instances.values() for p in one.places})
         withdrawn = await asyncio.to_thread(self._shared().withdrawn, self._node.node_id, instances)

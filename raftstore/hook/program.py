@@ -8,6 +8,7 @@ import re
 import shutil
 import tempfile
 from collections.abc import Mapping
+from pathlib import Path
 from typing import IO, Self
 
 import orjson
@@ -59,6 +60,11 @@ class HookProgram:
         self._begun_s: list[float] = []  # when each `call` in progress began, the oldest first
         self.has_failed = False  # whether the `call` or `check` that ended last has
         self.query_lock = asyncio.Lock()  # Calls that can wait take turns, because a VPN may accept only one caller.
+
+    @property
+    def path(self) -> Path:
+        """Where the program is."""
+        return Path(self._path)
 
     @property
     def is_running(self) -> bool:

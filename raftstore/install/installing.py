@@ -18,6 +18,7 @@ from raftstore.install.files import WantedFile, content_of, steps_for
 from raftstore.install.interfaces import with_interfaces
 from raftstore.install.machine import InstallError, Machine, no_node_running
 from raftstore.install.record import InstallRecord, checksum, read_record, record_path
+from raftstore.install.scripts import plan_scripts
 from raftstore.install.staging import config_in, examine_staged, staged
 from raftstore.install.systemd import Service, is_replaceable, is_written_by_install, unit_text
 from raftstore.manage.bundles.file_format import CONFIG, REVOKED, SERVER_KEY, Bundle
@@ -67,6 +68,9 @@ def install(
     Without `start` there are no such checks, and the service is neither enabled nor started. That also works without
     systemd, as in a container, and for any user who owns the directories. There is then no unit. `interface` replaces
     "auto" in `outer` and `inner`. It is needed only if the machine's addresses leave the choice open.
+
+    If the hook is /etc/raftstore/hook and there is no such file, it writes the scripts for OpenVPN there. It replaces
+    their unedited copies from earlier releases.
 
     A running node is never restarted, because a script that updates all machines would stop the whole cluster. It
     picks up new certificates automatically. Raises InstallError, BundleError or ConfigError.
@@ -182,7 +186,9 @@ class _Plan:
         unit_file = self._unit_file(writable) if machine.has_systemd else None
         server_key = files.server_key_file(bundle, config, self._previous)
         config_file = WantedFile(machine.config_path, self._kept_config() or bundle.files[CONFIG])
-        read_at_start = list(filter(None, (server_key, config_file, unit_file)))
+        scripts = plan_scripts(self._options.hook, machine)
+        self.notes += scripts.notes
+        read_at_start = list(filter(None, (server_key, config_file, *scripts.files, unit_file)))
         read_at_any_time = (files.revoked_file(bundle, config), *files.credentials(bundle, config, self._installed_key))
         wanted = filter(None, (files.replaced_key_file(server_key), *read_at_any_time, *read_at_start))
         changes = [step for file in wanted for step in steps_for(file, machine)]

@@ -4,9 +4,11 @@ import os
 from collections.abc import Iterator, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
+from pathlib import Path
 
 from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.config.file import ConfigFile
+from raftstore.hook.scripts import copies_beside
 from raftstore.install.files import WantedFile, content_of
 from raftstore.install.gate_remains import GateRemains, attached_gates
 from raftstore.install.machine import InstallError, Machine, no_node_running
@@ -66,7 +68,17 @@ def uninstall(machine: Machine | None = None, *, dry_run: bool = False, progress
             taken += clear_kernel(config, node, machine.bpffs, record.sysctls, progress, dry_run=dry_run)
         if record.sysctls and not dry_run:  # From now on their values are the operator's.
             WantedFile(record_path(machine), replace(record, sysctls={}).as_bytes()).write()
-        return Uninstalled(node.id, tuple(taken), (*_notes(machine, config, node), *_other_gates(machine, node.id)))
+        notes = (*_notes(machine, config, node), *_kept_scripts(record), *_other_gates(machine, node.id))
+        return Uninstalled(node.id, tuple(taken), notes)
+
+
+def _kept_scripts(record: InstallRecord) -> Iterator[str]:
+    hook = record.options.hook
+    if hook is not None and copies_beside(Path(hook)):
+        yield (
+            f"The scripts stay in {Path(hook).parent}, because OpenVPN does not start without them. They refuse every "
+            "client until the node is back, or you remove them from its configuration."
+        )
 
 
 def _other_gates(machine: Machine, node_id: str | None) -> tuple[str, ...]:

@@ -29,6 +29,7 @@ RELEASES = [
     Release("8317d6f3", has_workers=True, keeps_last_values=True),  # Its snapshots and audit files have version 6.
 ]
 LAST_TO_SERVE_AT_LEVEL_4 = next(release for release in RELEASES if release.commit == "8317d6f3")  # if it is held
+FIRST_WITH_CHECKED_LOGINS = next(release for release in RELEASES if release.commit == "8317d6f3")  # by its scripts
 LAST_RELEASE = RELEASES[-1]  # Only stored data is tested against the earlier ones.
 WITH_WORKERS = [release for release in RELEASES if release.has_workers]
 WITH_LAST_VALUES = [release for release in RELEASES if release.keeps_last_values]

@@ -1,0 +1,36 @@
+"""The SHA-256 of each OpenVPN script that a release has shipped. A test derives them from the released commits."""
+
+CHECKSUMS = {
+    "hook": {
+        "ba2295ab66e3207acfde5562cbde64547e1d291b165175dc91ccb3a650b068bb",
+        "cdf6dc2284fb53b8c6b1c3f7f58f52ceb0af8146980504a18729125903362ead",
+        "e403c5c88726b412a3dd720cdd8f46f359bb3632b49ffb5a52b8808e04715519",
+        "efdd4fe84f586ab4eb1dbcce99fed280c154bbf1dea4e76fcacd2ad04623bcc3",
+        "fb4a5009169a88d064db5199dad921fbc9b3afe98cc98a4572fffae58643bf0a",
+        "9518bc374f6834ca8a9cb935cec6f00ef32c9d113ffc7b08c873f6c95b1acf1d",
+        "206eb7ab1cb452250e20047a3d8b48419752c06e71c628519ed41bc17efda5cc",
+        "1517432b092db50c279a613281026cab64333084cc4457f3a384dc06ec0f2c73",
+        "9bb812c246af6fc9f946c01e8f23325a89fcbc98ca84ec363698d84e30f5e336",
+    },
+    "client-connect": {
+        "b286bfc225f02a7aa970807bab4a85dbff3ede6040a513809ebd6c65dc9d8ed1",
+        "326d9138a477e8662ba138499c95768a484e627eb7ccdbd36affdad170120651",
+        "6b011ab3a19b4d93aa5def6cd6523b8db8fed20510504882af92c1efbb3a5a5d",
+        "4d9fa1181cf4cc65b84f556633b71d6b22f647093826c5bf0aec61ba4cb28d5e",
+        "8b1175ed85d4540d331d74566371a0abe7917482b96094fff39faae6f4e9665c",
+        "220194181a0cfa3c359c578d9ccd52e471c6d219e9e46bebd5cd8c537a74a55c",
+        "a35a3c19e394ecb317d476568e5bdfb8ec7f8242077171365676dd28c59f7e00",
+        "ba949c54e100c0c8baaa3216f2daca902e336c6d77db0ab3931e8b9790d33f9b",
+    },
+    "client-disconnect": {
+        "898866a408c2f78f4cfc1365a4b8081343d708b4eb11833f0c5e790bad2cafcc",
+        "c983a8ec222dfa093dac68bb5aac182a1b591ff88ac220166c9a7a0b36d6c697",
+        "77871e5c0ad40d51f823b53793ae0ab0d27d75946f04dbc71d284a0ff3c343bf",
+        "4ceb0ccab85b57157406495d21d6771d3a785952d0a15244c9f370e4b728d77b",
+        "ae303c77b963551a296221250e36d04b1b5a6192a31fe3a45cdbc9e66fefa37b",
+        "47201ec0ab920f47adcfdb883445fd0985ef504be78aaae686f43729f514370d",
+    },
+    "check-password": {
+        "0bffe9b3613e7e1b77b8a7901998fd2cf3c977bea52a1909af26c7136349f455",
+    },
+}

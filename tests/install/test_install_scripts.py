@@ -1,0 +1,93 @@
+"""`install` writes the OpenVPN scripts, and keeps those that are not its own. See also tests/released."""
+
+import hashlib
+import os
+
+import pytest
+from click.testing import CliRunner
+
+from raftstore import deploy
+from raftstore.cli.main import main
+from raftstore.hook.released_scripts import CHECKSUMS
+from raftstore.hook.scripts import SCRIPTS
+from raftstore.install import RunOptions
+
+pytestmark = pytest.mark.slow
+
+
+def packaged(name):
+    return deploy.text(f"openvpn/{name}")
+
+
+def with_hook(path):
+    return RunOptions(str(path), no_gate=True)
+
+
+@pytest.fixture
+def write_earlier(monkeypatch):
+    """A function that writes the four scripts of an earlier release into a directory."""
+
+    def write(directory):
+        directory.mkdir(parents=True, exist_ok=True)
+        for name in SCRIPTS:
+            text = packaged(name).replace("# raftstore-release: ", "# raftstore-release: 0.11.1 and not ")
+            monkeypatch.setitem(CHECKSUMS, name, {hashlib.sha256(text.encode()).hexdigest()})
+            (directory / name).write_text(text)
+
+    return write
+
+
+def test_the_scripts_are_written_once_and_outlive_the_node(desk, host):
+    before = host.everything()
+    host.install(desk.bundle(), options=with_hook(host.etc / "hook"), dry_run=True)
+    assert host.everything() == before
+    host.install(desk.bundle(), options=with_hook(host.etc / "hook"))
+    assert host.install(desk.bundle()).steps == ()
+    assert any(f"The scripts stay in {host.etc}" in note for note in host.uninstall().notes)
+    for name in SCRIPTS:
+        assert (host.etc / name).read_text() == packaged(name)
+        assert (host.etc / name).stat().st_mode & 0o777 == 0o755
+
+
+@pytest.mark.parametrize(
+    ("directory", "hook"), [("etc/raftstore", "hook"), ("etc/openvpn", "hook"), ("etc/raftstore", "my-wrapper")]
+)
+def test_an_upgrade_replaces_all_unedited_copies(desk, host, write_earlier, directory, hook):
+    directory = host.root / directory
+    host.install(desk.bundle(), options=with_hook(directory / hook))
+    write_earlier(directory)
+    assert host.install(desk.bundle()).notes == ()
+    assert all((directory / name).read_text() == packaged(name) for name in SCRIPTS)
+
+
+def test_edited_linked_and_foreign_scripts_are_kept(desk, host, write_earlier):
+    write_earlier(host.etc)
+    kept = {
+        "hook": packaged("hook") + "# edited\n",
+        "client-connect": (host.etc / "client-connect").read_text() + "# edited\n",
+        "client-disconnect": "#!/bin/sh\n",
+    }
+    for name, text in kept.items():
+        (host.etc / name).write_text(text)
+    (host.etc / "check-password").symlink_to((host.etc / "check-password").rename(host.root / "managed"))
+    edited, linked = host.install(desk.bundle(), options=with_hook(host.etc / "hook")).notes
+    assert "client-connect is from an earlier release" in edited and "was edited" in edited
+    assert "check-password" in linked and (host.etc / "check-password").is_symlink()
+    assert {name: (host.etc / name).read_text() for name in kept} == kept
+
+
+@pytest.mark.parametrize("hook", [None, "etc/raftstore/hook", "opt/hook"])
+def test_a_node_without_our_hook_gets_no_scripts(desk, host, hook):
+    if hook:
+        (host.root / hook).parent.mkdir()
+        (host.root / hook).write_text("#!/bin/sh\n")
+    host.install(desk.bundle(), options=hook and with_hook(host.root / hook))
+    assert not hook or (host.root / hook).read_text() == "#!/bin/sh\n"
+    assert not os.path.lexists(host.etc / "client-connect")
+    assert not any("scripts" in note for note in host.uninstall().notes)
+
+
+@pytest.mark.parametrize(("hook", "blamed"), [("/etc/raftstore/hook", "no.bundle"), ("/etc/raftstore/hok", "--hook")])
+def test_only_the_packaged_hook_may_be_missing(tmp_path, hook, blamed):
+    result = CliRunner().invoke(main, ["install", "--dry-run", str(tmp_path / "no.bundle"), "--hook", hook])
+    assert result.exit_code and blamed in result.output + str(result.exception)
