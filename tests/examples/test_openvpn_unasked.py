@@ -1,6 +1,8 @@
 """A real OpenVPN that admits clients without asking is closed, and one that asks in any way stays open."""
 
 import asyncio
+import os
+import signal
 
 import pytest
 
@@ -51,6 +53,18 @@ async def test_an_instance_that_keeps_admitting_one_client_is_closed_until_it_re
         await wait_for_fitness(site, "vpn-2", "healthy")
         await site.log_in("bob", at=2)
         assert await is_served(rightful)
+
+
+async def test_a_reload_opens_an_instance_that_two_clients_have_closed():
+    async with OpenVpnGateways(UDP, size=1) as site:
+        restart_with(site, "vpn-1", "/bin/true")
+        await asyncio.gather(site.log_in("alice"), site.log_in("bob"))
+        await wait_for_fitness(site, "vpn-1", "unable")
+        [settings] = (path for path in site.directory.glob("openvpn-*[0-9]") if "/bin/true" in path.read_text())
+        settings.write_text(settings.read_text().replace("/bin/true", f"{SCRIPTS}/client-connect"))
+        os.kill(site.openvpn("vpn-1").pid, signal.SIGHUP)
+        await wait_for_fitness(site, "vpn-1", "healthy")
+        await site.log_in("carol")
 
 
 async def test_a_single_connection_that_has_not_asked_closes_nothing():
