@@ -2,6 +2,10 @@
 
 import hashlib
 import os
+import re
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
@@ -13,6 +17,8 @@ from raftstore.hook.scripts import SCRIPTS
 from raftstore.install import RunOptions
 
 pytestmark = pytest.mark.slow
+
+DETAILS = Path(__file__).parents[2] / "docs/reference/openvpn-details.md"
 
 
 def packaged(name):
@@ -91,3 +97,13 @@ def test_a_node_without_our_hook_gets_no_scripts(desk, host, hook):
 def test_only_the_packaged_hook_may_be_missing(tmp_path, hook, blamed):
     result = CliRunner().invoke(main, ["install", "--dry-run", str(tmp_path / "no.bundle"), "--hook", hook])
     assert result.exit_code and blamed in result.output + str(result.exception)
+
+
+@pytest.mark.real_clock
+def test_the_manual_writes_the_scripts_without_install(tmp_path):
+    [commands] = re.findall(r"^    mkdir -p /etc/raftstore.*?^$", DETAILS.read_text(), re.DOTALL | re.MULTILINE)
+    environment = {"PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin"}
+    subprocess.run(["sh", "-ec", commands.replace("/etc/", f"{tmp_path}/")], env=environment, check=True)
+    for name in SCRIPTS:
+        path = tmp_path / "raftstore" / name
+        assert path.read_text() == packaged(name) and path.stat().st_mode & 0o777 == 0o755

@@ -62,13 +62,12 @@ class Site(Network):
         assert words in commands
         until(lambda: self[where].succeeds(commands), commands)
 
-    def set_up_gateways(self):
-        """Follow steps 1 to 5."""
-        self.follow("raftstore example")
+    def set_up_gateways(self, more=""):
+        """Follow steps 1 to 5, with these further lines for the servers."""
         for name, number in GATEWAYS.items():
             settings = printed("dev tun0").replace("vpn-1", name).replace("10.8.1.0", f"10.8.{number}.0")
-            self[name].write("/etc/openvpn/server/vpn.conf", settings)
-        self.follow("raftstore bootstrap")
+            self[name].write("/etc/openvpn/server/vpn.conf", settings + more)
+        self.follow("systemctl enable --now openvpn-server@vpn")
         self.repeat("raftstore status")
 
     def wait_served(self, but=None):
@@ -150,3 +149,24 @@ def test_keepalived_moves_the_address_away_from_a_gateway_that_admits_nobody(sit
         holder = site.wait_served(but=previous)
         assert site.holders() == [holder], fault
         site[previous].type(repair)
+
+
+def test_a_client_that_openvpn_renames_is_reported_and_closes_no_gateway(site):
+    if "override-username" not in site["vpn-1"].attempt("openvpn --help").stdout:
+        pytest.skip("this needs OpenVPN 2.7, which tests/systemd/run --backports has")
+    for name in GATEWAYS:
+        site[name].write("/etc/openvpn/clients/carol", "override-username carol.smith\n")
+    checked = 'auth-user-pass-verify "/etc/raftstore/check-password /bin/true" via-file\n'
+    site.set_up_gateways(f"{checked}username-as-common-name\nclient-config-dir /etc/openvpn/clients\n")
+    site.laptop.write("/root/password", "carol\nsecret\n")
+    only_first = re.sub(r"remote vpn-[23].*\n", "", printed("client\n"))
+    site.laptop.write("/root/alice.conf", f"{only_first}auth-user-pass password\n")
+    site.follow("openvpn --config")
+
+    def log():
+        return site["vpn-1"].type(f"journalctl --unit {site['vpn-1'].unit}")
+
+    until(lambda: log().count("has renamed 'carol'") >= 3, "vpn-1 has released the renamed client three times")
+    said = " ".join(site["vpn-1"].attempt("raftstore status").stdout.split())
+    assert "has renamed 'carol' after its login, and has served 'carol.smith'" in said
+    assert "without asking" not in log() and "gives up" not in log()
