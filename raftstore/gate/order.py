@@ -15,7 +15,8 @@ from raftstore.system import error_texts
 from raftstore.system.programs import run
 
 TUNNEL = "tunnel"
-USES = rf"{TUNNEL}|(?:udp|tcp)-\d+|[0-9a-f_]+_\d+|hosts_[46]"  # as `Gate` names its programs
+RULES = "rules"
+USES = rf"{TUNNEL}|{RULES}|(?:udp|tcp)-\d+|[0-9a-f_]+_\d+|hosts_[46]"  # as `Gate` names its programs
 
 # A program that displaces the gate this many times within the window counts as bypassing it, until it has stopped for a
 # full window.

@@ -7,14 +7,12 @@ matters. The filters are attached there too, because they still gate a device on
 and it takes little code. pyroute2 would be an extra dependency that sends the same requests.
 """
 
-import contextlib
 import logging
-import os
 import re
 import socket
 import threading
 import zlib
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 from raftstore.gate.links import GateLink, remove_orphans, tcx_programs
@@ -56,15 +54,16 @@ class GatePlacement:
         self._gate = gate
         self._lock = threading.Lock()
         self._attached: dict[Place, bytes] = {}
+        self._maps: dict[Place, Collection[bpf.Map]] = {}  # kept open, because the code may be loaded again
         self._refused: set[Place] = set()  # places whose missing link has been logged
         self._seen_ids: dict[Hook, list[int] | None] = {}  # the tcx programs before the last check
         self._displacements = Displacements()
 
-    def attach(self, place: Place, code: bytes, *, is_exclusive: bool) -> None:
+    def attach(self, place: Place, code: bytes, *, is_exclusive: bool, maps: Collection[bpf.Map] = ()) -> None:
         """Attach a program ahead of all others, replacing this gate's previous program for the same use.
 
-        `code` refers to maps by file descriptors, which must stay open. With `is_exclusive`, raise GateError if another
-        gate has a program with this use there.
+        `code` refers to maps by file descriptors, which must stay open unless they belong to `maps`. With
+        `is_exclusive`, raise GateError if another gate has a program with this use there.
         """
         with self._lock:
             try:
@@ -77,6 +76,7 @@ class GatePlacement:
             self._set_filter(place, code, handle_of(self._gate, place.use))
             self._remove_spare_filter(place, filters)
             self._attached[place] = code
+            self._maps[place] = maps
             remove_orphans(self._bpffs, self._gate)
             link = self._link(place)
             if link in self._links(place.hook):
@@ -112,7 +112,7 @@ class GatePlacement:
         with self._lock:
             for place in list(self._attached):
                 if place.device == device and handle in (None, handle_of(self._gate, place.use)):
-                    del self._attached[place]
+                    del self._attached[place], self._maps[place]
                     self._refused.discard(place)
             hooks = {place.hook for place in self._attached}
             self._seen_ids = {hook: ids for hook, ids in self._seen_ids.items() if hook in hooks}
@@ -180,15 +180,8 @@ class GatePlacement:
         A new filter runs first within its priority. One that replaces another keeps that one's position.
         """
         path = f"{self._bpffs}/raftstore-{self._gate}-{place.use}"  # Operators see this name in `tc filter show`.
-        descriptor = bpf.load_filter(code)
-        try:
-            with contextlib.suppress(FileNotFoundError):
-                os.unlink(path)  # A previous process may have crashed before the unlink below.
-            bpf.pin(descriptor, path)
-        finally:
-            os.close(descriptor)
-        run("tc", "filter", "replace", *_selector(place, handle), "object-pinned", path, "direct-action")
-        os.unlink(path)  # The device holds the program now.
+        with bpf.pinned_filter(code, path):
+            run("tc", "filter", "replace", *_selector(place, handle), "object-pinned", path, "direct-action")
 
     def _put_filter_first(self, place: Place) -> None:
         """Move the gate's filter ahead of the others.

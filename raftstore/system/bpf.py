@@ -3,7 +3,8 @@
 The programs are written in a small assembly language. A line has an optional label with a colon, an instruction with
 its operands, and an optional comment after `#`. `ldb`, `ldh` and `ldw` load 1, 2 or 4 bytes of the packet into r0. If
 the packet is too short for that, the program returns 0, which makes a `tc` filter pass the packet and a socket filter
-drop it. A name that ends in x has a register as its last operand.
+drop it. So a filter that forbids something must check the length first. A name that ends in x has a register as its
+last operand.
 """
 
 import contextlib
@@ -17,6 +18,9 @@ import resource
 import socket
 import struct
 import sys
+import weakref
+from collections.abc import Iterator, Mapping
+from itertools import takewhile
 
 from raftstore.system.platform import require_linux
 from raftstore.system.programs import CommandError
@@ -39,12 +43,15 @@ _BPF_OBJ_PIN = 6
 _BPF_OBJ_GET = 7
 _BPF_OBJ_GET_INFO_BY_FD = 15
 _BPF_PROG_QUERY = 16
+_BPF_MAP_LOOKUP_AND_DELETE_BATCH = 25
+_BPF_MAP_UPDATE_BATCH = 26
 _BPF_LINK_CREATE = 28
 _BPF_LINK_UPDATE = 29
 _BPF_LINK_DETACH = 34
 _BPF_MAP_TYPE_HASH = 1
 _BPF_MAP_TYPE_ARRAY = 2
 _BPF_MAP_TYPE_LRU_HASH = 9
+_BPF_MAP_TYPE_LPM_TRIE = 11
 _BPF_PROG_TYPE_SOCKET_FILTER = 1
 _BPF_PROG_TYPE_SCHED_CLS = 3
 _BPF_F_NO_PREALLOC = 1
@@ -62,7 +69,9 @@ _OPCODES = {
     "addx": 0x0F,
     "mul": 0x27,
     "and": 0x57,
+    "and32": 0x54,
     "lsh": 0x67,
+    "swap": 0xDC,  # to network byte order
     # jumps
     "call": 0x85,
     "exit": 0x95,
@@ -71,7 +80,9 @@ _OPCODES = {
     "jeqx": 0x1D,
     "jne": 0x55,
     "jne32": 0x56,
+    "jlt": 0xA5,
     "jltx": 0xAD,
+    "jsge": 0x75,
     # the two halves of the instruction that loads an address
     "address": 0x18,
     "address2": 0x00,
@@ -79,6 +90,7 @@ _OPCODES = {
     "ldb": 0x30,
     "ldh": 0x28,
     "ldw": 0x20,
+    "ldbx": 0x50,
     "ldhx": 0x48,
     "ldwx": 0x40,
     # loads from memory
@@ -87,6 +99,7 @@ _OPCODES = {
     # stores into memory
     "write4x": 0x63,
     "write8x": 0x7B,
+    "atomic_add8x": 0xDB,
 }
 
 # Fragments shared by several programs. `ETHER_TYPES` has values for their placeholders.
@@ -156,7 +169,7 @@ def assemble(text: str) -> bytes:
         without_comment = line.partition("#")[0]
         label, colon, instruction = without_comment.rpartition(":")
         if colon:
-            labels[label] = len(lines)
+            labels[label.strip()] = len(lines)
         if instruction.split():
             lines.append(instruction.split())
     return b"".join(_encode(name, operands, at, labels) for at, (name, *operands) in enumerate(lines))
@@ -236,6 +249,54 @@ def remove_from_set(descriptor: int, key: bytes) -> None:
     _bpf(_BPF_MAP_DELETE_ELEM, "=I4xQ", descriptor, ctypes.create_string_buffer(key))
 
 
+class Map:
+    """A map with keys and values of fixed sizes. Its descriptor is open for as long as this object lives."""
+
+    def __init__(
+        self, key_bytes: int, value_bytes: int, size: int, *, kind: int = _BPF_MAP_TYPE_HASH, flags: int = 0
+    ) -> None:
+        self.descriptor = _bpf(_BPF_MAP_CREATE, "=IIIII", kind, key_bytes, value_bytes, size, flags)
+        weakref.finalize(self, os.close, self.descriptor)
+        self._key_bytes = key_bytes
+        self._value_bytes = value_bytes
+        self._size = size
+
+    @classmethod
+    def of_keys(cls, entries: Mapping[bytes, bytes]) -> Map:
+        """Return a hash map with these entries, of which there must be at least one."""
+        made = cls(*_sizes(entries))
+        keys, values = (ctypes.create_string_buffer(b"".join(part)) for part in (entries, entries.values()))
+        _bpf(_BPF_MAP_UPDATE_BATCH, "=16xQQII16x", keys, values, len(entries), made.descriptor)
+        return made
+
+    @classmethod
+    def of_prefixes(cls, entries: Mapping[bytes, bytes]) -> Map:
+        """Return a map that finds the longest prefix. A key is its length in bits, as four bytes, and then the bits."""
+        made = cls(*_sizes(entries), kind=_BPF_MAP_TYPE_LPM_TRIE, flags=_BPF_F_NO_PREALLOC)
+        for entry in entries.items():  # Such a map takes batches only since Linux 5.13.
+            _bpf(_BPF_MAP_UPDATE_ELEM, "=I4xQQQ", made.descriptor, *map(ctypes.create_string_buffer, entry), 0)
+        return made
+
+    def take_all(self) -> list[tuple[bytes, bytes]]:
+        """Remove the entries of a hash map, and return them. No key may consist only of zeros."""
+        position = ctypes.create_string_buffer(8)
+        keys = ctypes.create_string_buffer(self._key_bytes * self._size)
+        values = ctypes.create_string_buffer(self._value_bytes * self._size)
+        with contextlib.suppress(FileNotFoundError):  # That is how the kernel says that it has reached the end.
+            _bpf(_BPF_MAP_LOOKUP_AND_DELETE_BATCH, "=8xQQQII16x", position, keys, values, self._size, self.descriptor)
+        entries = zip(_pieces(keys, self._key_bytes), _pieces(values, self._value_bytes), strict=True)
+        return list(takewhile(lambda entry: any(entry[0]), entries))
+
+
+def _sizes(entries: Mapping[bytes, bytes]) -> tuple[int, int, int]:
+    key, value = next(iter(entries.items()))
+    return len(key), len(value), len(entries)
+
+
+def _pieces(buffer: ctypes.Array[ctypes.c_char], size: int) -> Iterator[bytes]:
+    return (piece for (piece,) in struct.iter_unpack(f"{size}s", buffer))
+
+
 def load_filter(code: bytes) -> int:
     """Load a program that `tc` or a tcx link can attach to a device, and return its descriptor."""
     return _load(_BPF_PROG_TYPE_SCHED_CLS, code)
@@ -260,6 +321,22 @@ def _load(kind: int, code: bytes) -> int:
 def pin(descriptor: int, path: str) -> None:
     """Pin a program, a map or a link in the bpffs."""
     _bpf(_BPF_OBJ_PIN, "=QII", ctypes.create_string_buffer(os.fsencode(path)), descriptor, 0)
+
+
+@contextlib.contextmanager
+def pinned_filter(code: bytes, path: str) -> Iterator[None]:
+    """Load a program, and pin it at this path while the block hands it to `tc`."""
+    descriptor = load_filter(code)
+    try:
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(path)  # A previous process may have crashed within the block.
+        pin(descriptor, path)
+    finally:
+        os.close(descriptor)
+    try:
+        yield
+    finally:
+        os.unlink(path)
 
 
 def open_pinned(path: str) -> int:

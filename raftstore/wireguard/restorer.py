@@ -3,7 +3,8 @@
 | what is compared | after a notification about | and otherwise every |
 |---|---|---|
 | the gate's filters | `tc` filters or devices; tcx sends none, and is polled | `GATE_EVERY_S` |
-| the machine's setup | devices, addresses, routes, rules, `tc` filters or nftables | `SWEEP_S` |
+| the machine's setup | devices, addresses, routes, rules or `tc` filters | `SWEEP_S` |
+| its nftables tables | nftables | |
 | its cheap parts, which trigger few notifications | | `QUICK_CHECK_EVERY_S` |
 | the device with its clients | the tunnel, `inner`, or a lost route to a client | `CLIENTS_EVERY_S`, or more |
 
@@ -56,9 +57,9 @@ class Restorer:
         self._do = do
         self._restore_clients = restore_clients
         self._notifications = changes.notifications
-        of_nat = [Subject.FIREWALL] if settings.masquerade else []
         self._gate = CheckSchedule(changes, (Subject.FILTERS, Subject.SETUP), pause_s=0.0, sweep_s=GATE_EVERY_S)
-        self._machine = CheckSchedule(changes, (*ROUTING, Subject.FILTERS, *of_nat))
+        self._machine = CheckSchedule(changes, (*ROUTING, Subject.FILTERS))
+        self._tables = CheckSchedule(changes, [Subject.FIREWALL])
         self._quick_check = CheckSchedule(changes, (), sweep_s=QUICK_CHECK_EVERY_S)
         self._clients = CheckSchedule(changes, [Subject.TUNNEL], sweep_s=CLIENTS_EVERY_S)
         self._unheard: dict[Subject, str] = {}  # as last logged
@@ -95,7 +96,7 @@ class Restorer:
             self.hurry()
         if self._path.owes_comparison_of_clients():
             self._clients.repeat()
-        if not any(schedule.is_due() for schedule in (self._machine, self._quick_check, self._clients)):
+        if not any(schedule.is_due() for schedule in (self._machine, self._tables, self._quick_check, self._clients)):
             return False
         self._changed, self._errors = [], []
         await self._compare()
@@ -110,11 +111,14 @@ class Restorer:
 
     async def _compare(self) -> None:
         if self._machine.is_due():
-            with self._machine.checking(), self._quick_check.checking():
+            with self._machine.checking(), self._tables.checking(), self._quick_check.checking():
                 await self._take(self._path.machine_steps())
         elif self._quick_check.is_due():
             with self._quick_check.checking():
                 await self._take(self._path.quick_steps())
+        if self._tables.is_due():
+            with self._tables.checking():
+                await self._take(self._path.table_steps())
         has_cost_sessions = bool(self._changed) and self._path.owes_comparison_of_clients()
         if has_cost_sessions or self._clients.is_due():
             with self._clients.checking():

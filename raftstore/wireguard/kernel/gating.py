@@ -20,7 +20,7 @@ from ipaddress import ip_address, ip_network
 from raftstore.config import WireguardTable
 from raftstore.errors import InvalidArgument
 from raftstore.gate import Gate, GateError, use_of_hosts, use_of_range
-from raftstore.gate.order import TUNNEL, programs_before
+from raftstore.gate.order import RULES, TUNNEL, programs_before
 from raftstore.wireguard.kernel import state as kernel
 from raftstore.wireguard.kernel.findings import Finding, Impact
 from raftstore.wireguard.kernel.gate_filters import DeviceFilters, gated_devices
@@ -125,7 +125,7 @@ class Gating:
             return
         settings = self._settings
         port = f"udp-{settings.port}"
-        wanted = {(settings.device, TUNNEL), (settings.outer, port)}
+        wanted = {(settings.device, TUNNEL), (settings.device, RULES), (settings.outer, port)}
         wanted |= {(settings.inner, use) for use in self._address_uses((4, 6))}
         wanted |= {(interface, use) for interface in self._proxy_interfaces() for use in self._address_uses((4,))}
         previous = [

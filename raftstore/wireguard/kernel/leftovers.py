@@ -16,9 +16,8 @@ from raftstore.system import error_texts
 from raftstore.system.polling import Polling
 from raftstore.system.programs import run
 from raftstore.system.steps import PlannedStep, take_steps
-from raftstore.wireguard.kernel import masquerade, source_routes, virtual_ip
+from raftstore.wireguard.kernel import masquerade, old_access_table, source_routes, virtual_ip
 from raftstore.wireguard.kernel import state as kernel
-from raftstore.wireguard.kernel.access_table import devices_with_access_table, remove_access_table
 from raftstore.wireguard.kernel.client_addresses import proxy_entries, routed_elsewhere
 from raftstore.wireguard.kernel.device import host_network
 from raftstore.wireguard.kernel.inspection import ALIAS, is_port_in_use, listen_port
@@ -88,8 +87,8 @@ def nftables_steps(is_stale: Callable[[str], bool]) -> Iterator[PlannedStep]:
     """Yield the steps that remove the nftables tables that are named after stale devices."""
     for device in filter(is_stale, masquerade.devices_with_table()):
         yield PlannedStep(f"remove the nftables table of {device}", partial(masquerade.remove_table, device))
-    for device in filter(is_stale, devices_with_access_table()):
-        yield PlannedStep(f"remove the access lists of {device}", partial(remove_access_table, device))
+    for device in filter(is_stale, old_access_table.devices_with_table()):
+        yield PlannedStep(f"remove the access lists of {device}", partial(old_access_table.remove_table, device))
 
 
 def address_steps(settings: WireguardTable, node_id: str) -> Iterator[PlannedStep]:

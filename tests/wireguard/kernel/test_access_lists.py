@@ -5,15 +5,17 @@ import contextlib
 import pytest
 
 from jepsen_like.tunnel.user import SERVER, User, received, udp
-from raftstore.gate import FOR_GOOD
-from raftstore.system.programs import CommandError, run
+from raftstore.gate import FOR_GOOD, GateError
+from raftstore.system import bpf
+from raftstore.system.programs import CommandError
 from raftstore.testing.network import INSIDE, PORT, SHARED
 from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients.access import access_list
 from raftstore.wireguard.clients.entry import ClientEntry
 from raftstore.wireguard.clients.keys import new_key, public_key
-from raftstore.wireguard.kernel import access_table
+from raftstore.wireguard.kernel import old_access_table
 from raftstore.wireguard.kernel.removal import removal_steps
+from tests.support.foreign_programs import add_tc_filter, add_tcx_program
 from tests.wireguard.rig import sh
 
 pytestmark = pytest.mark.real_clock
@@ -23,6 +25,15 @@ WEB = (f"{INSIDE[0]}:{OPEN}/udp", f"[{INSIDE[1]}]:{OPEN}/udp")
 GATEWAY = ("10.20.0.1", "fd02::1")
 ONLY_WEB = {(INSIDE[0], OPEN), (INSIDE[1], OPEN)}
 PLACES = {(address, port) for address in (*INSIDE, *GATEWAY) for port in (OPEN, SHUT)}
+# It stands for a table of 0.11.0, with a list that has since been lifted.
+OLD_TABLE = f"""table inet raftstore_access-wg0 {{
+    chain prerouting {{
+        type filter hook prerouting priority raw;
+        iifname "wg0" ip daddr {INSIDE[0]} udp dport {OPEN} accept
+        iifname "wg0" ip6 daddr {INSIDE[1]} udp dport {OPEN} accept
+        iifname "wg0" drop
+    }}
+}}"""
 
 
 class Scene:
@@ -52,8 +63,14 @@ class Scene:
         self.gateway.path._engine.table.version = 1
         self.gateway.run(self.gateway.path._access.follow())
 
-    def tables(self):
-        return [line.split()[2].partition("-")[0] for line in self.gateway.sh("nft list tables").splitlines()]
+    def has_filter(self):
+        return "-rules:" in self.gateway.sh("tc filter show dev wg0 ingress")
+
+    def load_old_table(self):
+        self.gateway.host.run("nft", "-f", "-", text=OLD_TABLE)
+
+    def report_peers(self):
+        return self.gateway.run(self.gateway.path.endpoints())
 
     def reached(self, places=PLACES, size=1):
         """Return the places that get a datagram. The last one goes to the web server, which must get it."""
@@ -86,13 +103,11 @@ def restricted(scene):
     return scene
 
 
-def break_nft(monkeypatch):
-    def failing(*command, **keys):
-        if "-f" in command:
-            raise CommandError("`nft -f -` failed: out of memory")
-        return run(*command, **keys)
+def break_maps(monkeypatch):
+    def failing(_entries):
+        raise GateError("the kernel refuses eBPF (out of memory)")
 
-    monkeypatch.setattr(access_table, "run", failing)
+    monkeypatch.setattr(bpf.Map, "of_prefixes", failing)
 
 
 def other_client(address, *allow):
@@ -111,7 +126,8 @@ def test_lifting_the_last_list_leaves_nothing_behind(restricted):
     restricted.serve()
     restricted.follow(restricted.gateway.path.clients)
     assert restricted.reached() == PLACES
-    assert restricted.tables() == []
+    assert not restricted.has_filter()
+    assert restricted.gateway.host.inside(restricted.gateway.gate.is_attached)
 
 
 def test_fragments_follow_their_first_one(restricted):
@@ -161,24 +177,76 @@ def test_a_site_cannot_borrow_the_list_of_a_client_within_its_network(scene):
     assert scene.reached() == ONLY_WEB
 
 
-def test_a_list_outlasts_a_flush_and_then_its_process(restricted):
+def test_a_list_needs_neither_nftables_nor_its_process(restricted):
     gateway = restricted.gateway
+    assert gateway.sh("nft list ruleset") == ""
+    gateway.end_process()
     gateway.sh("nft flush ruleset")
     assert restricted.reached() == ONLY_WEB
-    gateway.restore()
-    gateway.end_process()
-    assert restricted.tables() == ["raftstore_access"]
-    assert restricted.reached() == ONLY_WEB
 
 
-def test_a_saved_copy_of_older_lists_is_replaced(restricted):
+@pytest.mark.parametrize("add_program", [add_tc_filter, add_tcx_program])
+def test_a_program_that_accepts_everything_does_not_get_ahead_of_a_list(restricted, add_program):
     gateway = restricted.gateway
-    saved = gateway.sh("nft list table inet raftstore_access-wg0")
-    restricted.serve(*WEB[:1], f"{INSIDE[1]}/128", f"[fd02::/64]:{OPEN}", f"[fd02::/96]:{OPEN}")
-    gateway.host.run("nft", "-f", "-", text=f"flush ruleset\n{saved}")
+    add_program(gateway.host, "wg0")
+    assert gateway.host.inside(gateway.gate.is_attached)
     assert restricted.reached() == ONLY_WEB
-    gateway.restore()
-    assert restricted.reached() == ONLY_WEB | {(INSIDE[1], SHUT), (GATEWAY[1], OPEN)}
+
+
+def test_a_removed_filter_is_restored(restricted):
+    gateway = restricted.gateway
+    gateway.sh("tc qdisc del dev wg0 clsact")
+    assert not gateway.host.inside(gateway.gate.is_attached)
+    gateway.run(gateway.path.prepare())
+    assert restricted.has_filter()
+    assert restricted.reached() == ONLY_WEB
+
+
+def test_a_table_of_the_last_release_is_removed_whenever_it_comes_back(scene):
+    scene.start()
+    scene.connect()
+    for _ in range(2):
+        scene.load_old_table()
+        assert scene.reached() == ONLY_WEB
+        scene.gateway.restore()
+        assert scene.reached() == PLACES
+
+
+def test_a_table_of_the_last_release_stays_until_the_filter_has_its_lists(scene):
+    scene.start()
+    scene.connect()
+    scene.load_old_table()
+    scene.start()
+    scene.gateway.run(scene.gateway.path._restorer.restore(1))
+    assert scene.reached() == ONLY_WEB
+    scene.gateway.path.clients = {"alice": scene.user.entry._replace(allow=WEB).pack()}
+    scene.report_peers()
+    assert scene.gateway.sh("nft list tables") == ""
+    assert scene.reached() == ONLY_WEB
+
+
+def test_an_old_table_that_cannot_be_removed_is_reported(scene, monkeypatch):
+    def failing(_device):
+        raise CommandError("`nft -f -` failed: out of memory")
+
+    scene.start()
+    scene.load_old_table()
+    with monkeypatch.context() as patch:
+        patch.setattr(old_access_table, "remove_table", failing)
+        scene.gateway.restore()
+        assert any("outdated access lists" in warning for warning in scene.gateway.path.warnings())
+        assert scene.gateway.problem() is None
+    scene.gateway.restore()
+    assert scene.gateway.path.warnings() == []
+
+
+def test_a_gateway_that_has_lost_its_gate_keeps_no_outdated_list(restricted):
+    gateway = restricted.gateway
+    gateway.has_gate = False
+    gateway.start()
+    gateway.path.clients = {"alice": restricted.user.entry.pack(), "guest": other_client("10.20.128.9", *WEB).pack()}
+    restricted.report_peers()
+    assert restricted.reached() == PLACES
 
 
 def test_a_list_stays_until_its_peer_is_gone(restricted):
@@ -186,7 +254,7 @@ def test_a_list_stays_until_its_peer_is_gone(restricted):
     assert restricted.reached() == ONLY_WEB
     restricted.gateway.give_up(restricted.user)
     restricted.follow({})
-    assert restricted.tables() == []
+    assert not restricted.has_filter()
 
 
 def test_a_new_process_keeps_the_list_of_a_client_that_was_removed_meanwhile(restricted):
@@ -214,22 +282,21 @@ def test_a_new_process_frees_the_unrestricted_peers_that_it_finds(scene):
     assert scene.reached() == PLACES
 
 
-def test_a_takeover_runs_no_nft(scene, monkeypatch):
+def test_a_takeover_loads_nothing(scene, monkeypatch):
     scene.start()
     scene.connect()
     scene.follow({"alice": scene.user.entry._replace(allow=WEB).pack()})
-    monkeypatch.setattr(access_table, "run", None)
-    monkeypatch.setattr(access_table, "_TableOwner", None)
+    break_maps(monkeypatch)
     scene.serve(*WEB)
     assert scene.reached() == ONLY_WEB
 
 
-def test_a_failing_nft_refuses_only_restricted_clients_until_it_works_again(scene, monkeypatch):
+def test_a_failing_kernel_refuses_only_restricted_clients_until_it_works_again(scene, monkeypatch):
     gateway = scene.gateway
     scene.start()
     guest, staff = other_client("10.20.128.9", *WEB), other_client("10.20.128.10")
     with monkeypatch.context() as patch:
-        break_nft(patch)
+        break_maps(patch)
         with pytest.raises(CommandError, match=r"cannot restrict clients.*out of memory"):
             gateway.run(gateway.serve(guest))
         gateway.run(gateway.serve(staff))
@@ -242,9 +309,9 @@ def test_a_failing_nft_refuses_only_restricted_clients_until_it_works_again(scen
 
 
 def test_a_peer_is_removed_if_its_list_is_lost_for_good(restricted, monkeypatch):
-    break_nft(monkeypatch)
-    restricted.gateway.path._path.restrictions._table._owner.end()
-    restricted.follow(restricted.gateway.path.clients)
+    break_maps(monkeypatch)
+    restricted.gateway.sh("tc qdisc del dev wg0 clsact")
+    restricted.gateway.run(restricted.gateway.path.prepare())
     assert restricted.gateway.peers() == {}
 
 
@@ -255,8 +322,10 @@ def test_a_gateway_without_a_gate_refuses_a_restricted_client(lone):
     assert lone.first.peers() == {}
 
 
-def test_uninstalling_removes_the_lists(restricted):
-    gateway = restricted.gateway
+def test_uninstalling_removes_a_table_of_the_last_release(scene):
+    gateway = scene.gateway
+    scene.start()
     gateway.end_process()
+    scene.load_old_table()
     gateway.host.inside(lambda: [step.take() for step in removal_steps(gateway.settings, "vpn-1", {})])
-    assert restricted.tables() == []
+    assert gateway.sh("nft list tables") == ""
