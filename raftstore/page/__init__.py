@@ -29,6 +29,7 @@ SCRIPTS = (
     "dialogs.js",
     "manage.js",
     "editor.js",
+    "conflict.js",
     "client_file.js",
     "new_key.js",
     "page.js",

@@ -5,22 +5,17 @@ This file keeps no result, because one may contain a private key. That includes 
 digest of the client and the next preshared key, so nothing waits here in between, and a closed tab leaves nothing.
 """
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
 import click
 
+from raftstore.config.typed_values import IS_EMPTY
 from raftstore.errors import InvalidArgument, RaftstoreError
 from raftstore.manage.cluster import Cluster
 from raftstore.manage.errors import RefusedError
 from raftstore.manage.progress import Progress
-from raftstore.manage.wireguard.changing import (
-    about_still_disabled,
-    apply_change,
-    client_change,
-    draft_change,
-    set_wireguard_client,
-)
+from raftstore.manage.wireguard.changing import about_still_disabled, apply_change, client_change, draft_change
 from raftstore.manage.wireguard.clients import (
     about_expiry,
     add_wireguard_client,
@@ -32,6 +27,7 @@ from raftstore.manage.wireguard.clients import (
 from raftstore.manage.wireguard.moves import move_wireguard_address
 from raftstore.members import WITNESS
 from raftstore.page.file_names import file_name
+from raftstore.page.settings import ChangedMeanwhileError, Settings, Unchanged, in_ms
 from raftstore.system.programs import CommandError
 from raftstore.system.time_options import ComingTime
 from raftstore.wireguard.clients.client_file import qr_modules
@@ -41,6 +37,19 @@ RUNNING_MAX = 8  # changes at a time, from all browsers
 GENERATE = "generate"  # in place of a preshared key
 UNRESTRICTED = "unrestricted"  # in place of an access list, to remove it
 ONLY_FOR_ADD = ("addresses", "public_key", "preshared_key")
+# The editor's label for each argument that an error may name.
+FIELD_LABELS = {
+    "name": "Name",
+    "label": "Label",
+    "expires_at": "Expiry date",
+    "allow": "Allowed destinations",
+    "exclude": "Allowed destinations",
+    "address": "Address",
+    "addresses": "Address",
+    "key": "The client's own public key",
+    "public_key": "The client's own public key",
+    "preshared_key": "Preshared key",
+}
 
 
 class Order(NamedTuple):
@@ -55,21 +64,22 @@ class Order(NamedTuple):
     public_key: str | None = None
     preshared_key: str | None = None  # a key, or GENERATE
     allow: str | None = None  # as for --allow, or UNRESTRICTED
+    seen: Settings | None = None  # the client as the browser has shown it
 
     @classmethod
     def read(cls, body: Any) -> Order:
         """Check the shape of a request. Raises ValueError."""
         if not isinstance(body, dict) or not {"action", "name"} <= body.keys() <= set(cls._fields):
             raise ValueError(f"a change has the fields {', '.join(cls._fields)}, and needs the first two")
-        if not all(isinstance(value, str) for value in body.values()):
-            raise ValueError("each field of a change is a string")
+        if not all(isinstance(value, str) for field, value in body.items() if field != "seen"):
+            raise ValueError("each field of a change is a string, except seen")
         if body["action"] not in _ACTIONS:
             raise ValueError(f"the actions are {', '.join(_ACTIONS)}")
         if ("ticket" in body) != (body["action"] == "commit-key"):
             raise ValueError("commit-key needs a ticket, and no other action takes one")
         if body["action"] != "add" and body.keys() & ONLY_FOR_ADD:
             raise ValueError(f"only add takes {', '.join(ONLY_FOR_ADD)}")
-        return cls(**body)
+        return cls(**body)._replace(seen=Settings.read(body["seen"]) if "seen" in body else None)
 
 
 class Result(NamedTuple):
@@ -82,7 +92,9 @@ class Result(NamedTuple):
     ticket: str | None = None  # if the file is not in effect until this is committed
     file_name: str | None = None
     expires_ms: int | None = None  # the new date, which the browser states in its own time zone
-    stays_disabled: bool = False  # despite a new date
+    stays_disabled: bool = False  # despite this change
+    saved: dict[str, Any] | None = None  # the fields of `Settings` that an update has set
+    current: dict[str, Any] | None = None  # all of them, if the order was refused because they have changed
 
 
 Explain = Callable[[RaftstoreError | OSError], Result]  # describes an error as the commands do
@@ -107,6 +119,10 @@ class Changes:
         try:
             cluster = await _at_a_gateway(self._cluster)
             result = await _ACTIONS[order.action](cluster, order, notes.append)
+        except ChangedMeanwhileError as refusal:
+            return Result("failed", str(refusal), current=refusal.current._asdict())
+        except InvalidArgument as problem:
+            return self._explain(_about_field(problem))
         except (RaftstoreError, OSError) as problem:
             return self._explain(problem)
         finally:
@@ -118,6 +134,12 @@ class Changes:
             notes.remove(reminder)
             result = result._replace(stays_disabled=True)
         return result._replace(message=" ".join([result.message, *notes]))
+
+
+def _about_field(error: InvalidArgument) -> InvalidArgument:
+    """Return an error about an argument as one about a field of the editor."""
+    problem = "it has no entry. Type one, or clear the field." if error.problem == IS_EMPTY else error.problem
+    return InvalidArgument(FIELD_LABELS.get(error.field, error.field), problem)
 
 
 async def _at_a_gateway(cluster: Cluster) -> Cluster:
@@ -150,30 +172,41 @@ async def _add(cluster: Cluster, order: Order, note: Progress) -> Result:
         allow=_allow(order) or None,
         progress=note,
     )
-    result = Result("done", f"Added {order.name}.", added.configuration, file_name=file, expires_ms=_ms(expires_at))
+    result = Result("done", f"Added {order.name}.", added.configuration, file_name=file, expires_ms=in_ms(expires_at))
     return result if order.public_key else _with_qr(result)  # An app refuses a code without a private key.
 
 
 async def _update(cluster: Cluster, order: Order, note: Progress) -> Result:
-    expires_at = _expires_at(order)
-    await set_wireguard_client(
-        cluster,
-        order.name,
-        label=order.label,
-        expires_at=expires_at,
-        allow=_allow(order),
-        exclude=None if order.allow is None else False,  # The field has the whole list.
-        progress=note,
-    )
-    return Result("done", f"Updated {order.name}.", expires_ms=_ms(expires_at))
+    exclude: Literal[False] | None = None if order.allow is None else False  # The field has the whole list.
+    change = client_change(label=order.label, expires_at=_expires_at(order), allow=_allow(order), exclude=exclude)
+    wanted: dict[str, Any] = {}
+    message = f"Updated {order.name}."
+    if order.label is not None:
+        wanted["label"] = order.label or None
+    if order.expires is not None:
+        wanted["expires_ms"] = in_ms(change.expires_at)
+    if change.access is not None:
+        wanted["allow"] = list(change.access.applied_to(()))
+        message = f"{message} {_about_list(order.name, wanted['allow'])}"
+    unchanged = Unchanged(order.name, order.seen, **wanted)
+    await apply_change(cluster, order.name, change, precondition=unchanged, progress=note)
+    return Result("done", message, expires_ms=in_ms(change.expires_at), saved=wanted)
+
+
+def _about_list(name: str, allow: Sequence[str]) -> str:
+    if allow:
+        return f"Its allowed destinations are now {', '.join(allow)}."
+    return f"{name} is no longer restricted, so it reaches everything that the VPN offers."
 
 
 async def _draft_key(cluster: Cluster, order: Order, _note: Progress) -> Result:
     change = client_change(new_key=True)
-    draft = await draft_change(cluster, order.name, change)
+    unchanged = Unchanged(order.name, order.seen, key=None)
+    draft = await draft_change(cluster, order.name, change, precondition=unchanged)
     result = _with_qr(Result("done", f"This is a new file for {order.name}.", draft.changed.configuration))
     ticket = f"{draft.changed.public_key} {draft.basis} {change.next_preshared_key}"
-    return result._replace(ticket=ticket, file_name=await _file_name(cluster, order.name))
+    file = await _file_name(cluster, order.name)
+    return result._replace(ticket=ticket, file_name=file, stays_disabled=unchanged.is_withdrawn)
 
 
 async def _commit_key(cluster: Cluster, order: Order, note: Progress) -> Result:
@@ -181,22 +214,24 @@ async def _commit_key(cluster: Cluster, order: Order, note: Progress) -> Result:
     public_key, _, rest = order.ticket.partition(" ")
     basis, _, secret = rest.partition(" ")
     change = client_change(public_key=public_key)._replace(next_preshared_key=given_preshared_key(secret))
-    await apply_change(cluster, order.name, change, basis=basis, progress=note)
-    return Result("done", f"{order.name} has a new key.")
+    unchanged = Unchanged(order.name, seen=None)  # The basis says what the draft has seen.
+    await apply_change(cluster, order.name, change, basis=basis, precondition=unchanged, progress=note)
+    return Result("done", f"{order.name} has a new key.", stays_disabled=unchanged.is_withdrawn)
 
 
 async def _disable(cluster: Cluster, order: Order, _note: Progress) -> Result:
-    await disable_wireguard_client(cluster, order.name)
+    await disable_wireguard_client(cluster, order.name, precondition=Unchanged(order.name, order.seen))
     return Result("done", f"{order.name} is disabled.")
 
 
 async def _enable(cluster: Cluster, order: Order, _note: Progress) -> Result:
-    await enable_wireguard_client(cluster, order.name)
+    await enable_wireguard_client(cluster, order.name, precondition=Unchanged(order.name, order.seen, access="enabled"))
     return Result("done", f"{order.name} is enabled.")
 
 
 async def _remove(cluster: Cluster, order: Order, note: Progress) -> Result:
-    await remove_wireguard_client(cluster, order.name, progress=note)
+    unchanged = Unchanged(order.name, order.seen, key=None)
+    await remove_wireguard_client(cluster, order.name, progress=note, precondition=unchanged)
     return Result("done", f"{order.name} is removed.")
 
 
@@ -209,7 +244,7 @@ def _expires_at(order: Order) -> int | None:
     try:
         return None if order.expires is None else ComingTime().convert(order.expires, None, None)
     except click.BadParameter as problem:
-        raise InvalidArgument("expires", problem.message) from None
+        raise InvalidArgument("expires_at", problem.message) from None
 
 
 def _preshared_key(order: Order) -> str | bool:
@@ -222,10 +257,6 @@ def _allow(order: Order) -> list[str] | Literal[False] | None:
     if order.allow is None:
         return None
     return False if order.allow == UNRESTRICTED else [order.allow]
-
-
-def _ms(expires_at: int | None) -> int | None:
-    return expires_at * 1_000 if expires_at else None
 
 
 async def _file_name(cluster: Cluster, name: str) -> str:

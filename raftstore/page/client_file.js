@@ -12,7 +12,7 @@ const KEY_IN_FLIGHT = {
 
 let file = null; // { name, hasKey, isSaved }, or null while the dialog is closed
 
-function showFile(order, { message, configuration, qr, ticket, file_name: name }, isOwn) {
+function showFile(order, { message, configuration, qr, ticket, file_name: name, stays_disabled: isDisabled }, isOwn) {
   file = { name, hasKey: !order.public_key, isSaved: false };
   $("file-heading").textContent = order.name;
   $("file-message").textContent = message;
@@ -23,7 +23,7 @@ function showFile(order, { message, configuration, qr, ticket, file_name: name }
   $("download").textContent = `Save ${name}`;
   $("qr").hidden = !qr;
   if (qr) drawCode(qr);
-  beginNewKey(order.name, ticket, isOwn);
+  beginNewKey(order.name, ticket, isOwn, isDisabled);
   openDialog($("file"));
 }
 
@@ -46,6 +46,7 @@ function saveFile() {
 }
 
 function lossOfFile() {
+  if (newKey?.stage === "draft") return null; // The client keeps its current key.
   if (["sent", "unknown"].includes(newKey?.stage)) return KEY_IN_FLIGHT;
   return file?.hasKey && !file.isSaved && ONLY_COPY;
 }

@@ -12,13 +12,14 @@ let counters = []; // Each updates one age in the rows.
 const query = () => String(new URLSearchParams({ find: $("find").value.trim(), ...selection }));
 
 const isWithdrawn = ({ state }) => ["disabled", "expired"].includes(state);
+const isExcluded = (entry) => entry.startsWith("!"); // of an access list
 const hasExpired = ({ state, expires_ms: expiresMs }) => state === "expired" || (Boolean(expiresMs) && expiresMs <= Date.now());
 
 function putClientsFirst() {
   $("wireguard").hidden = false;
   $("sort").before($("search"));
   $("clients-table").before($("session"));
-  $("search").firstElementChild.textContent = "Search by name, label, address or gateway";
+  $("search").firstElementChild.textContent = "Search by name, label, address, destination or gateway";
   $("find").placeholder = "Search clients";
   $("explain").hidden = true;
   const heading = ([column, title]) => {
@@ -110,7 +111,7 @@ function clientRow(client) {
   const handshake = handshakeMs && counting(make("span", { title: zonedDate(handshakeMs) }), () => ago(handshakeMs));
   const expiry = expiresMs && counting(make("small"), () => dueIn(expiresMs));
   const received = client.state !== "never_seen" && client.received && `${client.received} received`;
-  const restriction = client.allow.length ? make("small", { textContent: "restricted", title: `It reaches only ${client.allow.join(", ")}.` }) : "";
+  const restriction = client.settings.allow.length ? make("small", {}, rowButton(client, "restriction", { title: client.settings.allow.join(", ") }, "restricted")) : "";
   return make("tr", { className: isWithdrawn(client) ? "withdrawn" : "" },
     make("th", { scope: "row" }, rowButton(client, "explain", {}, labelOf(client.label ?? client.id)), below(client.label && client.id)),
     cell("address", line(address), ...moreAddresses.map(below)),
@@ -140,6 +141,12 @@ function focusClient(id, kind) {
   return button !== null;
 }
 
+// The next list may take seconds. Until then the editor would take the user's own change for somebody else's.
+function updateRow(id, settings) {
+  const row = shownClients?.rows.find((each) => each.id === id);
+  if (row) row.settings = { ...row.settings, ...settings };
+}
+
 function showClients(clients) {
   const showing = JSON.stringify([clients, data.nodes, shown.is_sure]);
   if (!clients || showing === shownAs) return; // Replacing the rows would clear the user's selection.
@@ -166,7 +173,7 @@ $("sort").addEventListener("change", () => sortBy($("sort").value, $("sort").val
 $("clients").addEventListener("click", ({ target, detail: clicks }) => {
   const { kind, client: id } = target.closest("button")?.dataset ?? {};
   const client = shownClients.rows.find((row) => row.id === id);
-  if (kind === "explain") explain(id);
+  if (["explain", "restriction"].includes(kind)) explain(id);
   if (kind === "edit") openEditor(client);
   if (kind === "toggle" && clicks <= 1) toggle(client); // A double click must not switch it back.
 });

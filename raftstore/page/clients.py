@@ -18,6 +18,7 @@ from raftstore.manage.wireguard.login import client_at
 from raftstore.page.headline import without_options
 from raftstore.page.lanes import Phase, TrailCache
 from raftstore.page.search import Search
+from raftstore.page.settings import Settings
 from raftstore.protocol.gateway_names import ADDRESS, NOWHERE
 from raftstore.system.wording import byte_size
 from raftstore.wireguard.clients.entry import Host, printable
@@ -39,7 +40,7 @@ _DIRECTION_SCOPE = re.compile("[\u202a-\u202e\u2066-\u2069]")  # An unbalanced o
 class Selection(NamedTuple):
     """Which clients the browser shows."""
 
-    find: str = ""  # a gateway, or part of a name, a label or an address
+    find: str = ""  # a gateway, or part of a name, a label, an address or an access list
     sort: str = ""  # a column. By default, clients that need attention come first, and then those in use.
     is_reversed: bool = False
     skip: int = 0  # the rows on earlier pages
@@ -121,14 +122,19 @@ class ClientList:
         client = self._by_name.get(session_id)
         return _displayed(client.label) if client and client.label else None
 
+    def access_list(self, session_id: str) -> tuple[str, ...]:
+        """Return the access list of the session's client, which is empty unless that is restricted."""
+        client = self._by_name.get(session_id)
+        return client.allow if client else ()
+
     def matches(self, session_id: str, search: Search) -> bool:
-        """Whether this is a client whose name, label, endpoint or address the search finds."""
+        """Whether this is a client whose name, label, endpoint, address or access list the search finds."""
         client = self._by_name.get(session_id)
         if client is None:
             return False
         endpoint = _endpoint(client) or ""
         host = endpoint.rpartition(":")[0].strip("[]")
-        return search.finds((client.client, client.label or "", endpoint), (*client.addresses, host))
+        return search.finds((client.client, client.label or "", endpoint, *client.allow), (*client.addresses, host))
 
     def phases(self, search: Search) -> Iterator[tuple[str, Phase]]:
         """Yield the sessions of the matching clients. The nodes can search only by id prefix."""
@@ -174,9 +180,8 @@ class ClientList:
         return {
             "id": client.client,
             "label": self.label(client.client),
-            "stored_label": client.label,
+            "settings": Settings.of(client)._asdict(),
             "addresses": client.addresses,
-            "allow": client.allow,
             "gateway": client.gateway,
             "endpoint": _endpoint(client),
             "handshake_ms": client.last_handshake * 1_000 if client.last_handshake else None,

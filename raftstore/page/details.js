@@ -12,18 +12,21 @@ async function explain(id, isNew = true) {
   }
   if (opened !== id || found.problem || (!isNew && answer === explained)) return;
   explained = answer;
-  const { origin, label } = found;
+  const { origin, label, allow } = found;
   $("session-heading").replaceChildren(...(label ? [labelOf(label), ` (${id})`] : [id]));
   showText("origin", origin ? origin.why ?? `Added by ${origin.by} on ${zonedDate(origin.at_ms)}.` : "");
+  $("restriction").hidden = !allow.length;
+  $("destinations").replaceChildren(...allow.map((entry) => make("li", {}, isExcluded(entry) ? `not ${entry.slice(1)}` : entry)));
   if (isNew) $("internals").open = !origin;
   showInternals(found);
+  showHistory(found);
   $("session").hidden = false;
   if (isNew) $("session").focus({ preventScroll: true });
   if (isNew) $("session").scrollIntoView({ block: "nearest" });
   showNames();
 }
 
-function showInternals({ session, served_by: servedBy, doubt, nodes, history, history_command: historyCommand }) {
+function showInternals({ session, served_by: servedBy, doubt, nodes }) {
   const isGone = shown?.nodes.some((node) => node.node === session?.owner && node.state === "gone") ? ", which is gone" : "";
   const address = session?.binding?.remote, from = address && address !== "none" ? `, client at ${address}` : "";
   showText("session-now", session ? `${session.state.toLowerCase()} at ${session.owner}${isGone}, epoch ${session.epoch}, version ${session.state_version}${from}` :
@@ -33,7 +36,12 @@ function showInternals({ session, served_by: servedBy, doubt, nodes, history, hi
     const word = node.accepts === null ? "no answer" : node.accepts ? "yes" : "no";
     return [make("dt", { textContent: node.node }), make("dd", { textContent: node.why ? `${word}: ${node.why}` : word })];
   }));
-  showText("history-heading", history.length ? "History, newest first" : `No recent events. To see older ones, run: ${historyCommand}`);
+}
+
+function showHistory({ history, lacks_older: lacksOlder, lacks_newer: lacksNewer, history_command: command }) {
+  const heading = history.length ? "History, newest first." : "No recent events.";
+  const gaps = [lacksOlder && "Older events may be missing here.", lacksNewer && "Newer events may be missing here."].filter(Boolean);
+  showText("history-heading", [heading, ...gaps, ...(gaps.length ? [`To search the audit trail, run: ${command}`] : [])].join(" "));
   const when = (at) => (dated(at) === dated(Date.now()) ? zonedClock(at) : zonedDate(at));
   $("history").replaceChildren(...history.map(([at, words]) => make("li", {}, make("time", {}, when(at)), make("span", {}, words))));
 }

@@ -2,7 +2,7 @@
 const DISCARD = { question: "Discard what you typed?", consequence: "It has not been saved.", yes: "Discard", no: "Keep editing" };
 const ACTIONS = { disable: "Disable", enable: "Enable", "replace-key": "Replace key" };
 
-let edited = null; // the client in the editor, or null for a new one
+let edited = null; // the client in the editor, or null for a new one. Its `settings` are those that the user has seen.
 let savingAction = null; // what the Save button does after saving
 let savedFields = null; // the values that need no saving, or null while the editor is closed
 
@@ -23,6 +23,7 @@ const breaksIn = (label) => Object.entries(LINE_BREAKS).filter(([character]) => 
 const withSymbols = (label) => breaksIn(label).reduce((text, [character, symbol]) => text.replaceAll(character, symbol), label);
 const withBreaks = (typed, stored) => breaksIn(stored).reduce((text, [character, symbol]) => text.replaceAll(symbol, character), typed);
 
+const fieldsOf = ({ label, expires_ms: expiresMs, allow }) => ({ label: withSymbols(label ?? ""), expires: dayOf(expiresMs), allow: allow.join(", ") });
 const typedFields = () => Object.fromEntries(new FormData($("edit-form")));
 const isUnsaved = () => savedFields !== null && (JSON.stringify(typedFields()) !== JSON.stringify(savedFields) || $("edit-expires").validity.badInput);
 
@@ -38,23 +39,32 @@ function openEditor(client, hint = "") {
   $("name-field").hidden = $("more-fields").hidden = Boolean(client);
   $("more-fields").open = false;
   $("edit-name").value = client?.id ?? "";
-  $("edit-label").value = withSymbols(client?.stored_label ?? "");
-  $("edit-expires").value = dayOf(client?.expires_ms);
-  $("edit-allow").value = client?.allow.join(", ") ?? "";
+  for (const [field, text] of Object.entries(client ? fieldsOf(client.settings) : {})) $(`edit-${field}`).value = text;
   $("actions").hidden = !client;
-  $("disable").hidden = !client || isWithdrawn(client);
-  $("enable").hidden = Boolean(hint) || client?.state !== "disabled"; // A new date enables an expired client.
   noteSaved();
   openDialog($("edit"));
   if (hint) $("edit-expires").focus();
 }
 
-function noteSaved() {
+// `saved` are the settings that the editor itself has changed.
+function noteSaved(saved = {}) {
+  if (edited) edited = { ...edited, settings: { ...edited.settings, ...saved } };
   savedFields = typedFields();
   showFields();
 }
 
+// Takes over what somebody else has changed, once the user is told. Fields in which the user has typed keep their text.
+function noteChanged(settings) {
+  const typed = typedFields(), current = fieldsOf(settings);
+  for (const [field, text] of Object.entries(current)) if (typed[field] === savedFields[field]) $(`edit-${field}`).value = text;
+  edited = { ...edited, settings };
+  Object.assign(savedFields, current);
+  showFields();
+}
+
 function showFields() {
+  $("disable").hidden = edited?.settings.access !== "enabled";
+  $("enable").hidden = Boolean(savingAction) || edited?.settings.access !== "disabled"; // A new date enables an expired client.
   for (const [id, action] of Object.entries(ACTIONS)) $(id).textContent = isUnsaved() ? `Save and ${action.toLowerCase()}` : action;
   $("preshared-field").hidden = !$("edit-has-preshared").checked;
 }
@@ -69,7 +79,7 @@ function closeEditor() {
 function editorsOrder() {
   const { name, label, expires, allow, addresses, public_key: publicKey, has_preshared: hasPreshared, preshared_key: presharedKey } = typedFields();
   const order = { action: edited ? "update" : "add", name: name.trim() };
-  if (label !== savedFields.label) order.label = withBreaks(label, edited?.stored_label ?? "");
+  if (label !== savedFields.label) order.label = withBreaks(label, edited?.settings.label ?? "");
   if (expires !== savedFields.expires) order.expires = expires ? `@${startOf(expires) / 1000}` : "never";
   if (allow !== savedFields.allow) order.allow = allow.trim() || "unrestricted";
   if (addresses.trim()) order.addresses = addresses;
@@ -81,8 +91,16 @@ function editorsOrder() {
 // The server checks this too, but would answer in its own time zone.
 function dateProblem(action) {
   const day = $("edit-expires").value, counts = day !== savedFields.expires || action === "enable";
-  const endsMs = day === dayOf(edited?.expires_ms) ? edited?.expires_ms : startOf(day);
+  const storedMs = edited?.settings.expires_ms, endsMs = day === dayOf(storedMs) ? storedMs : startOf(day);
   return day && counts && endsMs <= Date.now() ? `Access would have ended on ${zonedDate(endsMs)}. Choose a later date, or clear it.` : "";
+}
+
+// Deleting text from the list can widen access, which is easy to overlook. Returns the order to ask about, if it does.
+function liftedBy(saving) {
+  if (saving.allow === "unrestricted") return { ...saving, action: "lift" };
+  const typed = saving.allow.toLowerCase().split(/[\s,]+/);
+  const lost = edited.settings.allow.filter((entry) => isExcluded(entry) && !typed.includes(entry));
+  return lost.length ? { ...saving, action: "include", networks: lost.map((entry) => entry.slice(1)) } : null;
 }
 
 // Saves what was typed, and then carries out `action`, if there is one.
@@ -96,7 +114,9 @@ function submit(action) {
   const endsSooner = day && (!savedFields.expires || day < savedFields.expires);
   const restricts = saving.allow && saving.allow !== "unrestricted";
   const risky = action === "disable" ? orders.at(-1) : restricts ? { ...saving, action: "restrict" } : endsSooner && saving;
+  const lifting = edited && saving.allow && liftedBy(saving);
   if (edited?.is_login && risky) confirmChange(risky, true, () => change(orders, true));
+  else if (lifting) confirmChange(lifting, false, () => change(orders));
   else change(orders);
 }
 

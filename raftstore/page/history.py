@@ -1,11 +1,17 @@
 """Describes a session's audit events in plain English."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
+from raftstore.audit.search import entries_changed_by
 from raftstore.protocol.gateway_names import NOWHERE
+from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, LABELS
+from raftstore.wireguard.clients.expiry import EXPIRED, EXPIRES
 
 Event = Mapping[str, Any]
+
+_BESIDE_ENTRY = {LABELS: "its label changes", EXPIRES: "its expiry date changes", EXPIRED: "its expiry date changes"}
+_PREFIXES = (CLIENTS, DISABLED, *_BESIDE_ENTRY)
 
 
 def is_takeover(event: Event) -> bool:
@@ -19,8 +25,39 @@ def address_in(event: Event) -> str | None:
     return None if address == NOWHERE.remote else address
 
 
-def describe(event: Event) -> str:
-    """Describe what happened to a session."""
+def describe(events: Iterable[Event], session_id: str, *, is_whole: bool) -> Iterator[tuple[int, str]]:
+    """Yield the time and the words for each event of a session and of its client, oldest first.
+
+    The trail names only the entries that were written, so it takes the earlier events to recognize an addition.
+    """
+    exists = False if is_whole else None
+    for event in events:
+        changed = entries_changed_by(event)
+        own = {prefix: changed[prefix + session_id] for prefix in _PREFIXES if prefix + session_id in changed}
+        text = _about_client(own, exists) if changed else _about_session(event)
+        if CLIENTS in own or DISABLED in own:
+            exists = own.get(CLIENTS, False) or own.get(DISABLED, False)
+        yield event["wall_ms"], f"{text}, asked by {event['asked_by']}" if event["asked_by"] else text
+
+
+def _about_client(written: Mapping[str, bool], existed: bool | None) -> str:
+    """Describe a change of the shared table. `written` is True for each prefix that was set, and False if deleted."""
+    match written.get(CLIENTS), written.get(DISABLED):
+        case True, False:
+            return "is enabled"
+        case False, True:
+            return "expires" if written.get(EXPIRED) else "is disabled"
+        case (False, _) | (_, False):
+            return "is removed"
+        case None, None:
+            found = dict.fromkeys(words for prefix, words in _BESIDE_ENTRY.items() if prefix in written)
+            return ", and ".join(found) or "its entry in the shared table changes"
+    if existed is None:
+        return "is added or changed"
+    return "its keys, addresses or access list change" if existed else "is added"
+
+
+def _about_session(event: Event) -> str:
     owner = event["owner"]
     reason = event["reason"]
     detail = event["detail"]
@@ -49,6 +86,5 @@ def describe(event: Event) -> str:
             text = f"{event['op']} at {event['node']} is refused: {reason}"
         case other:
             text = f"{other} at {owner}"
-    if address := address_in(event):
-        text = f"{text}, from {address}"
-    return f"{text}, asked by {event['asked_by']}" if event["asked_by"] else text
+    address = address_in(event)
+    return f"{text}, from {address}" if address else text

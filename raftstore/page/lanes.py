@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
+from raftstore.audit.search import concerns
 from raftstore.ownership.events import Kind
 from raftstore.page.history import Event, address_in, is_takeover
 from raftstore.page.leases import LeaseHistory, LeaseState
@@ -111,6 +112,7 @@ class TrailCache:
         self.of_address: deque[Event] = deque(maxlen=EVENTS_MAX)  # The clients that follow a move would push these out.
         self._owners: dict[str, tuple[str, int]] = {}  # with the epoch; least recently recorded first
         self.restored_ms = 0  # Nothing is known about the owners before a restore.
+        self._has_forgotten = False
 
     def add(self, event: Event, source: str | None = None) -> str | None:
         """Store the next event, and return its session's previous owner. `source` is the sticky node that has it."""
@@ -135,11 +137,16 @@ class TrailCache:
         self.events = deque((event for event in self.events if event["source"] != source), maxlen=EVENTS_MAX)
         self.of_address.clear()
         self._owners.clear()
+        self._has_forgotten = True
+
+    def is_whole(self, *, of_address: bool = False) -> bool:
+        """Whether it still has the first events of the cluster, or at least those of the virtual IP."""
+        return not self._has_forgotten and len(self.of_address if of_address else self.events) < EVENTS_MAX
 
     def events_of(self, session_id: str) -> list[Event]:
-        """Return the events of one session."""
+        """Return the events of one session, and the changes of its client."""
         events = self.of_address if session_id == ADDRESS else self.events
-        return [event for event in events if event["session_id"] == session_id]
+        return [event for event in events if concerns(event, session_id)]
 
     def newer_owner(self, session_id: str, epoch: int) -> str | None:
         """Return the owner of a session if it is known to have changed since this epoch."""

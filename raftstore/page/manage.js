@@ -10,6 +10,8 @@ const QUESTIONS = {
   remove: (name) => ["Remove", `Remove ${name}?`, "Its tunnel stops, and its file never works again."],
   update: (name) => ["Save", `Let ${name} expire?`, "Its tunnel stops when that day begins."],
   restrict: (name) => ["Save", `Restrict ${name}?`, "It then reaches only the allowed destinations."],
+  lift: (name) => ["Save", `Lift the restriction of ${name}?`, "It then reaches everything that the VPN offers."],
+  include: (name, { networks }) => ["Save", `Stop excluding ${networks.join(", ")}?`, `${name} may then reach these addresses.`],
   move: (name) => ["Move", `Move the virtual IP to ${name}?`, "All clients follow after a short pause. With NAT, their connections may break."],
 };
 
@@ -71,7 +73,7 @@ function setChanging(is) {
 // `cutsOff` says that the operator is logged in through the client whose access ends.
 function confirmChange(order, cutsOff = false, carryOut = () => change([order], cutsOff)) {
   if (isChanging) return;
-  const [yes, question, consequence] = QUESTIONS[order.action](order.name);
+  const [yes, question, consequence] = QUESTIONS[order.action](order.name, order);
   const effect = order.action === "restrict" ? "may cut" : "cuts";
   const warning = cutsOff ? `You are logged in through ${order.name}. This ${effect} you off, and you need another way in to undo it.` : "";
   askFirst({ question, consequence, yes, warning, isChange: true }, carryOut);
@@ -85,15 +87,19 @@ async function change(orders, cutsOff = false) {
   let order, result;
   for (order of orders) {
     const isCutOff = cutsOff && (["disable", "remove"].includes(order.action) || "allow" in order);
+    if ($("edit").open) order.seen = edited?.settings;
     result = await (isCutOff ? sendOrGiveUp(order) : sendAndWait(order));
+    updateRow(order.name, result.saved ?? result.current);
+    if (result.current) result.message += ` ${differences(order.seen, result.current)}`;
     messages.push(result.outcome === "unknown" ? aboutUnknown(order, result.message, isCutOff) : result.message);
     if (result.outcome !== "done") break;
-    if (order.action === "update") noteSaved();
-    if (result.stays_disabled && order === orders.at(-1)) messages.push("It is still disabled. To let it connect, use its switch.");
+    if (order.action === "update") noteSaved(result.saved);
+    if (result.stays_disabled && order === orders.at(-1) && !result.ticket) messages.push("It is still disabled. To let it connect, use its switch.");
   }
   setChanging(false);
   ask();
   const message = messages.join(messages.length > 1 && result.outcome !== "done" ? " But the next step failed: " : " ");
+  if (result.current && $("edit").open) return showConflict(result.current, message);
   const front = frontDialog();
   if (result.outcome === "failed" && front) return showProblem(front, message);
   $("confirm").close();
@@ -112,7 +118,7 @@ function aboutUnknown({ action, name }, message, isCutOff) {
 
 // The switch in a client's row. An expired client needs a new date first.
 function toggle(client) {
-  const order = { action: isWithdrawn(client) ? "enable" : "disable", name: client.id };
+  const order = { action: isWithdrawn(client) ? "enable" : "disable", name: client.id, seen: client.settings };
   if (order.action === "enable" && hasExpired(client)) openEditor(client, `${client.id} has expired. To let it connect, choose a new date or clear it.`);
   else if (order.action === "disable" && client.is_login) confirmChange(order, true);
   else change([order]);

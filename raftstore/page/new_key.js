@@ -6,6 +6,10 @@ const STAGES = {
   unknown: ["This file may be in effect.", "Keep both files, and try this one first. It is safe to try replacing the key again.", "Try again", "Close"],
   done: ["This file is in effect.", "The previous one no longer works.", "", "Done"],
 };
+const DISABLED_STAGES = { // These replace the verdict and the explanation.
+  draft: ["This file is not in effect yet.", "Save or scan it, and then replace the key. The client is disabled, and stays so."],
+  done: ["The key is replaced, but the client is still disabled.", "To let it connect with this file, use its switch. The previous file never works again."],
+};
 const OWN_STAGES = {
   draft: "You are logged in through this client, so replacing its key cuts you off. Save the file now, but switch to it only after the key is replaced.",
   sent: "Your tunnel stops now, so the confirmation may not arrive. Switch to the new file.",
@@ -13,17 +17,18 @@ const OWN_STAGES = {
   done: "Switch to the new file to get your tunnel back.",
 };
 
-let newKey = null; // { name, ticket, stage, isOwn }, or null if the dialog shows a new client or is closed
+let newKey = null; // { name, ticket, stage, isOwn, isDisabled }, or null if the dialog shows a new client or is closed
 
-function beginNewKey(name, ticket, isOwn) {
-  newKey = ticket ? { name, ticket, stage: "draft", isOwn } : null;
+function beginNewKey(name, ticket, isOwn, isDisabled) {
+  newKey = ticket ? { name, ticket, stage: "draft", isOwn, isDisabled } : null;
   showNewKey();
 }
 
 const mustSaveFirst = () => newKey.isOwn && !file.isSaved;
 
 function showNewKey() {
-  const [verdict, explanation, commit, close] = newKey ? STAGES[newKey.stage] : ["", "", "", "Done"];
+  const stage = newKey ? STAGES[newKey.stage] : ["", "", "", "Done"], [, , commit, close] = stage;
+  const [verdict, explanation] = (newKey?.isDisabled && DISABLED_STAGES[newKey.stage]) || stage;
   const texts = { "own-key": newKey?.isOwn ? OWN_STAGES[newKey.stage] : "", commit, "close-file": close };
   for (const [id, text] of Object.entries(texts)) showText(id, text);
   $("effect").hidden = !newKey;
@@ -42,6 +47,7 @@ async function commitKey() {
   ask();
   if (newKey !== key) return;
   key.stage = result.outcome === "failed" ? before : result.outcome; // A failure does not undo an earlier attempt.
+  if (result.outcome === "done") key.isDisabled = result.stays_disabled;
   (result.outcome === "done" ? $("file-message") : problem).textContent = result.message;
   showNewKey();
   $("close-file").scrollIntoView({ block: "nearest" });

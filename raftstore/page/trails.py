@@ -1,6 +1,7 @@
 """Follows the audit trail for the page: one trail for a cluster, or one for each sticky node."""
 
 import asyncio
+from collections.abc import Sequence
 from contextlib import aclosing, suppress
 from typing import NamedTuple
 
@@ -32,12 +33,15 @@ class Trails:
         self._cursors: dict[str | None, _Cursor] = {}  # by sticky node, or under None
         self.cache = TrailCache()
         self.leases = LeaseHistory()
+        self.is_current = False  # whether the last `follow` is known to have read the newest events
 
     async def follow(self, views: Views) -> bool:
         """Read the events that these answers count. Returns whether another cluster has replaced the one before."""
         statuses = [status for status in knowing(views) if status["cluster_id"] or status["event_seq"]]
         were_replaced = [self._forget_if_replaced(status) for status in statuses]
         await asyncio.gather(*map(self._catch_up, statuses))
+        has_all = all(self._cursors[_source(status)].number >= status["event_seq"] for status in statuses)
+        self.is_current = has_all and _know_all_events(statuses, views)
         return any(were_replaced)
 
     def _forget_if_replaced(self, status: Status) -> bool:
@@ -72,6 +76,12 @@ class Trails:
                     self.leases.read(event, self.cache.add(event, source))
                 if event["number"] >= last:
                     break
+
+
+def _know_all_events(statuses: Sequence[Status], views: Views) -> bool:
+    """Return whether no node can have newer events than these answers count."""
+    trails = len(views) if any(map(is_sticky, statuses)) else 1
+    return sum(status["quorum"] for status in statuses) == trails
 
 
 def _source(status: Status) -> str | None:

@@ -25,7 +25,7 @@ from raftstore.page.clients import ClientList, Selection
 from raftstore.page.confirmation import LeaseCheck, lease_holders
 from raftstore.page.details import ask_gateways
 from raftstore.page.headline import summary, without_options
-from raftstore.page.lanes import ENDED, LANES_MAX, STATES, Phase, SessionHistory, lane
+from raftstore.page.lanes import CREATION_EVENTS, ENDED, LANES_MAX, STATES, Phase, SessionHistory, lane
 from raftstore.page.lapses import Lapses
 from raftstore.page.leases import LEASE_CHANGES_MAX, LeaseState
 from raftstore.page.origins import OriginSearch
@@ -140,15 +140,27 @@ class ClusterWatch:
         witnesses = self._witnesses()
         gateways = [node.id for node in self._cluster.nodes if node.id not in witnesses]
         replies = await ask_gateways(self._cluster, gateways, session_id)
-        events = self._trail.events_of(session_id)[-HISTORY_MAX:]
         is_client = self._clients is not None and session_id in self._clients
         return {
             "id": session_id,
             "label": self._label(session_id),
             "origin": await self._origins.about(session_id) if is_client else None,
+            "allow": () if self._clients is None else self._clients.access_list(session_id),
             **replies,
+            **self._history(session_id, exists=replies["session"] is not None),
+        }
+
+    def _history(self, session_id: str, *, exists: bool) -> dict[str, object]:
+        """The recent events of a session, newest first, and whether others may be missing."""
+        events = self._trail.events_of(session_id)
+        is_whole = self._trail.is_whole(of_address=session_id == ADDRESS)
+        lacks_creation = exists and not any(event["event"] in CREATION_EVENTS for event in events)
+        lines = list(history.describe(events, session_id, is_whole=is_whole))
+        return {
+            "history": lines[::-1][:HISTORY_MAX],
+            "lacks_older": not is_whole or lacks_creation or len(lines) > HISTORY_MAX,
+            "lacks_newer": not self._trails.is_current,
             "history_command": shell_command("raftstore audit tail --session", session_id),
-            "history": [[event["wall_ms"], history.describe(event)] for event in reversed(events)],
         }
 
     # ---- asking
@@ -226,8 +238,6 @@ class ClusterWatch:
     async def _past(self, find: str) -> dict[str, object]:
         listed, matches = await asyncio.gather(self._list(find), self._search(find))
         now_ms = _now_ms()
-        events = self._trail.events
-        first_ms = min((event["wall_ms"] for event in (*events, *self._trail.of_address)), default=now_ms)
         nodes = self._nodes()
         outages = [
             [place, stretch.begin_ms, stretch.end_ms]
@@ -235,9 +245,7 @@ class ClusterWatch:
             for stretch in self._leases.stretches(node, now_ms - SHOWN_MS, now_ms)
             if stretch.lease is LeaseState.LOST
         ]
-        begin_ms = max(
-            now_ms - SHOWN_MS, min(first_ms, now_ms - SHOWN_MIN_MS), min(self._trail.restored_ms, now_ms - 1)
-        )
+        begin_ms = self._begin_ms(now_ms)
         sure_ms = now_ms if _has_quorum(best_of(self._views)) else self._sure_ms or 0
         missing = self._missing()
         search = Search(find)
@@ -263,6 +271,13 @@ class ClusterWatch:
             "has_more": len(stories) > LANES_MAX,
             "search": matches.progress,
         }
+
+    def _begin_ms(self, now_ms: int) -> int:
+        """When the lanes begin. They never reach into a time whose events are missing, as if nothing had moved."""
+        trail = self._trail
+        first_ms = min((event["wall_ms"] for event in (*trail.events, *trail.of_address)), default=now_ms)
+        known_ms = max(trail.restored_ms, 0 if trail.is_whole(of_address=self._is_floating) else first_ms)
+        return max(now_ms - SHOWN_MS, min(first_ms, now_ms - SHOWN_MIN_MS), min(known_ms, now_ms - 1))
 
     def _stories(self, find: str, sessions: Sequence[Session], begin_ms: int) -> list[SessionHistory]:
         """The sessions that match `find`, except those that had ended by `begin_ms`."""

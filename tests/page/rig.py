@@ -9,6 +9,7 @@ from urllib.request import Request, urlopen
 from raftstore.types import Binding, Session, SessionState, Table
 from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry
 from raftstore.wireguard.clients.keys import new_key
+from tests.support.browser import Browser
 from tests.support.fake_cluster import FakeCluster
 
 ENDPOINT = "203.0.113.9:4500"
@@ -64,3 +65,9 @@ def listed(address: str, find: str = "") -> Any:
     while (state := ask(address, f"state?find={quote(find)}"))["clients"]["listed_ms"] is None:
         assert state["clients"]["problem"] is None
     return state
+
+
+def finish(page: Browser, button: str) -> None:
+    """Click on a button, and wait for the answer to any change that this starts."""
+    page.click(button)
+    page.until("!isChanging")

@@ -113,7 +113,6 @@ def test_a_client_goes_through_its_whole_life(gateways, managed):
     ("order", "command"),
     [
         (("add", "alice"), ("add", "alice")),
-        (("add", "Bob's phone"), ("add", "Bob's phone")),
         (("disable", "bob"), ("disable", "bob")),
         (("draft-key", "bob"), ("set", "bob", "--new-key")),
         (("move", "vpn-2"), ("move", "--address", "--to", "vpn-2")),

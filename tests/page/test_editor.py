@@ -8,7 +8,7 @@ from raftstore.types import Table
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED
 from raftstore.wireguard.clients.expiry import Expiry, expiry_of, storing
 from tests.cli.wireguard_rig import alice, table
-from tests.page.rig import change, listed, put, with_clients
+from tests.page.rig import change, finish, listed, put, with_clients
 
 pytestmark = pytest.mark.real_clock
 
@@ -54,6 +54,31 @@ def test_an_edited_label_keeps_its_other_characters(gateways, managed, page, lab
     page.click("#save")
     page.until("!$('edit').open")
     assert alice(gateways).label == f"{label}!"
+
+
+@pytest.mark.parametrize(
+    ("field", "typed"),
+    [
+        *(("allow", typed) for typed in (",", "intranet", "192.0.2.1")),
+        *(("addresses", typed) for typed in (",", "x", "192.0.2.1")),
+        ("name", "Bob's phone"),
+        ("label", "x" * 2_000),
+        ("public-key", "x"),
+        ("preshared-key", "x"),
+    ],
+    ids=lambda text: text[:13],
+)
+def test_a_refusal_names_the_field_as_the_editor_does(managed, page, field, typed):
+    page.open(managed)
+    page.click("#add")
+    page.fill("#edit-name", "alice")
+    page.click("#more-fields summary")
+    page.click("#edit-has-preshared")
+    page.fill(f"#edit-{field}", typed)
+    finish(page, "#save")
+    label = page.ask(f"$('edit-{field}').parentElement.firstChild.textContent.trim()")
+    problem = page.text("#edit .problem")
+    assert problem.startswith(f"{label}: ") and "variable" not in problem and "--" not in problem
 
 
 def test_a_refused_address_names_no_option(managed):

@@ -148,7 +148,8 @@ def test_the_dialog_says_whether_its_file_is_in_effect(gateways, managed, page):
     draft_in_browser(page)
     verdict_becomes(page, "This file is not in effect yet.")
     page.click("#close-file")
-    page.click("#confirmed")
+    page.frames()
+    assert not page.ask("$('confirm').open")  # Nothing is lost, because the current key stays.
     page.until("$('outcome').textContent.includes('was not replaced') && !$('configuration').textContent")
     assert table(gateways) == before
 
@@ -158,12 +159,28 @@ def test_the_dialog_says_whether_its_file_is_in_effect(gateways, managed, page):
     page.until("document.querySelector('#file .problem').textContent.includes('alice has changed since')")
     verdict_becomes(page, "This file is not in effect yet.")
     page.click("#close-file")
-    page.click("#confirmed")
+    page.until("!file && shownClients.rows[0].settings.key !== edited.settings.key")
 
     key = draft_in_browser(page)
     page.click("#commit")
     verdict_becomes(page, "This file is in effect.")
     assert (alice(gateways).key, page.text("#own-key"), page.problems) == (key, "", [])
+
+
+@pytest.mark.real_clock
+@pytest.mark.parametrize("is_disabled_late", [False, True], ids=["before the draft", "before the commit"])
+def test_a_new_key_says_that_a_disabled_client_cannot_connect(gateways, managed, page, is_disabled_late):
+    change(managed, "add")
+    if not is_disabled_late:
+        change(managed, "disable")
+    page.open(managed)
+    draft_in_browser(page)
+    assert ("keeps working" in page.text("#effect")) == is_disabled_late
+    assert ("disabled" in page.text("#effect")) != is_disabled_late
+    change(managed, "disable")
+    page.click("#commit")
+    page.until("newKey.stage === 'done'")
+    assert "still disabled" in page.text("#effect") and "in effect" not in page.text("#effect")
 
 
 @pytest.mark.real_clock

@@ -85,6 +85,16 @@ def test_the_page_says_majority_for_quorum(vpn, serve, page):
     assert "quorum" not in page.ask("document.body.innerText")
 
 
+def test_a_gateway_that_is_gone_gets_the_command_that_starts_it(vpn, serve, page):
+    vpn.stop("vpn-3")
+    vpn.gone.add("vpn-3")
+    for node in vpn.nodes.values():
+        node.extra_status = {"nodes": [lease | {"sessions": 0} for lease in node.status()["nodes"]]}
+    page.open(serve())
+    page.until("shown && !$('advice').hidden && $('advice').textContent.includes('vpn-3 is gone')")
+    assert page.text("#command code") == "raftstore run --node vpn-3"
+
+
 def test_the_page_says_what_counts_as_a_session(vpn, serve, page):
     page.open(serve())
     page.until("document.querySelector('#nodes tr')")

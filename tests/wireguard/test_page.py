@@ -101,3 +101,23 @@ def test_a_phone_is_added_moved_and_disabled_in_the_browser(net, page, tmp_path)
     assert "powered off" in page.text("#steps")
     assert page.ask("document.querySelectorAll('main [data-changes]:enabled').length") == 0
     assert page.problems == []
+
+
+def test_the_editor_does_not_restore_access_that_a_command_has_revoked(net, page):
+    kept, revoked, added = (f"{SERVERS[4]}:{port}/tcp" for port in (22, 443, 80))
+    net.command("wireguard", "add", "anna", "--allow", f"{kept},{revoked}")
+    page.click("[data-kind=edit]")
+    net.command("wireguard", "set", "anna", "--allow", kept)
+    page.fill("#edit-allow", f"{kept}, {revoked}, {added}")
+    page.click("#save")
+    page.until("!isChanging")
+    assert f"{revoked} was removed" in page.text("#edit .problem")
+    assert revoked not in net.command("wireguard", "list").stdout
+
+    page.fill("#edit-allow", f"{kept}, {added}")
+    press(net, page, "#save", f"Its allowed destinations are now {kept}, {added}.")
+    page.click("[data-kind=restriction]")
+    page.until(f"$('destinations').textContent.includes('{added}')")
+    page.until("$('history').textContent.match(/access list change/g)?.length === 2")
+    page.until("$('history-heading').textContent === 'History, newest first.'")
+    assert "is added" in page.text("#history li:last-child") and page.problems == []
