@@ -418,6 +418,13 @@ def test_a_silent_sticky_node_pages_unless_it_was_drained(tmp_path, real, sessio
     recording.assert_raised([*alerts, "RaftstoreSilent"])
 
 
+def test_a_caller_whose_certificate_is_due_raises_one_alert_for_all_nodes(tmp_path, real):
+    due = {"due_callers": [{"name": "prometheus", "role": "metrics", "end_ms": 86_400_000}]}
+    views = changed(real, (due, due, {}))
+    assert causes_in(views) == {Cause.CERTIFICATE_DUE}
+    recorded(tmp_path, real, views, PAGE_WITHIN_S).assert_raised(["RaftstoreCallerCertificateEnds"])
+
+
 @pytest.mark.parametrize(
     ("renew_ms", "alerts"),
     [(20 * 3_600_000, []), (1, ["RaftstoreCertificateEnds"])],

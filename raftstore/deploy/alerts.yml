@@ -489,6 +489,12 @@ groups:
         annotations:
           summary: 'The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}'
           description: 'Renew it with `raftstore cert renew`. `raftstore status` says if its CA is due instead.'
+      - alert: RaftstoreCallerCertificateEnds
+        expr: 'min without (instance) (raftstore_caller_certificate_end_timestamp_seconds)'
+        labels: { severity: ticket, cause: certificate_due }
+        annotations:
+          summary: 'The certificate with which {{ $labels.caller }} calls is valid until {{ $value | humanizeTimestamp }}'
+          description: 'Issue the next one with the command that `raftstore status` prints, and let its holder use it.'
       - alert: RaftstoreAuditIncomplete
         expr: 'raftstore_audit_incomplete > 0'
         for: 1m

@@ -9,8 +9,9 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 
-from raftstore import manage
+from raftstore import Reason, Unavailable, manage
 from raftstore.client import Forbidden, NoAnswer
+from raftstore.node.http.metrics import status_metrics
 from raftstore.testing.waiting import until
 from raftstore.transport import due_callers
 
@@ -55,6 +56,10 @@ async def test_a_program_is_named_until_it_calls_with_its_next_certificate(runni
         assert warned.exit_code == 6 and "The certificate with which radius calls is valid until" in warned.output
         assert "raftstore cert client radius new/ --role gateway --node vpn-1" in warned.output
         assert "certificate of radius: it expires on" in caplog.text
+        metrics = {metric.name: metric.samples for metric in status_metrics(site.nodes["vpn-1"].status())}
+        [sample] = metrics["raftstore_caller_certificate_end_timestamp_seconds"]
+        assert sample.labels == {"caller": "radius", "role": "gateway/vpn-1"}
+        assert 28 < (sample.value - time.time()) / 86_400 < 30
 
         await call_with(site, "radius", 730 * DAY, 730 * DAY - HOUR)
         assert (await site.type("status")).exit_code == 0
@@ -116,6 +121,7 @@ async def test_a_call_that_a_revocation_interrupts_names_the_cause(running, monk
         async def hang(*_args, **_more):
             arrived.append(method)
             await asyncio.sleep(2)
+            raise Unavailable(Reason.NO_QUORUM)
 
         monkeypatch.setattr(type(site.nodes["vpn-1"]), method, hang)
         call = asyncio.ensure_future(client.drain() if method == "drain" else client.get("s"))

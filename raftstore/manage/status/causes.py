@@ -78,7 +78,7 @@ class Cause(StrEnum):
     AUDIT_FILLS_DISK = auto()
     """Another week like the last one would fill the disk of a node's audit trail, down to its reserve."""
     CERTIFICATE_DUE = auto()
-    """The certificate of a node, or its CA, is due for renewal."""
+    """The certificate of a node, of its CA, or of a recent caller is due for renewal."""
     REVOCATION_UNENFORCED = auto()
     """This machine's file `revoked` has a line that a node does not enforce. No node knows that, so it has no alert."""
     NO_STANDBY = auto()

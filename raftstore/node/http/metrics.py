@@ -126,6 +126,14 @@ def _audit(status: Status) -> Metric:
     return GaugeMetricFamily("raftstore_audit_incomplete", text, value=float(status["audit_problem"] is not None))
 
 
+def _due_callers(status: Status) -> Metric:
+    text = "When the certificate of a caller expires. Only for recent callers whose certificates are due for renewal"
+    metric = GaugeMetricFamily("raftstore_caller_certificate_end_timestamp_seconds", text, labels=["caller", "role"])
+    for caller in status.get("due_callers", ()):
+        metric.add_metric([caller["name"], caller["role"]], caller["end_ms"] / 1_000)
+    return metric
+
+
 def _duplicates(status: Status) -> Metric:
     text = "Members whose ids a second process has recently claimed at this node"
     return GaugeMetricFamily("raftstore_duplicate_nodes", text, value=len(status["duplicates"]))
@@ -215,6 +223,7 @@ def status_metrics(status: Status) -> Iterator[Metric]:
     yield from _leases(status)
     yield _worker_group(status)
     yield _audit(status)
+    yield _due_callers(status)
     yield _duplicates(status)
     yield _full_tables(status)
     yield from _peers(status["peers"])
