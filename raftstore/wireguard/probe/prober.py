@@ -6,6 +6,7 @@ import logging
 import random
 from base64 import b64decode
 from collections.abc import Callable, Collection, Mapping
+from ipaddress import ip_address
 from typing import NamedTuple
 
 from raftstore.config import WireguardTable
@@ -61,7 +62,9 @@ class Prober:
             self._forget(target).cancel()
         if plans:
             self._tap = tap = self._tap or Tap(self._settings.port, self._settings.device, self._on_transit)
-            tap.expect(plan.target for plan in plans.values())
+            # A recent `wireguard-go` lets the routes choose a response's source, and ours choose the virtual IP.
+            virtual_ips = [ip_address(self._settings.address)] if self._settings.address else []
+            tap.expect([*virtual_ips, *(plan.target for plan in plans.values())])
             for target in plans.keys() - self._tasks.keys():
                 self._streaks[target] = Streaks(target.handshake)
                 self._is_due[target] = asyncio.Event()

@@ -168,6 +168,16 @@ def test_a_standby_probes_the_virtual_ip_although_it_has_that_address(network, a
     assert net.status_of(holder)["probed"]["virtual_ip"] == "fails"  # Otherwise it could come back.
 
 
+def test_a_gateway_that_answers_only_from_the_virtual_ip_passes(network):
+    """The `wireguard-go` of Debian 13 forgets the address that a packet came to, so the routes choose the source."""
+    net = network()
+    for name in ("vpn-1", "vpn-2"):
+        firewall(net, name, "output", f"udp sport {PORT} ip saddr set {VIRTUAL_IP} notrack")
+    net.start(**KEYS | {"masquerade": False})
+    _, standby = net.holder_and_standby()
+    net.wait_for_steps(standby, handshake="passes")
+
+
 def test_health_address_requests_a_check_of_the_return_path(network):
     net = network()
     net.start(**KEYS | {"masquerade": False, "health_address": SERVERS[4]})
