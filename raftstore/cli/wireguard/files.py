@@ -30,7 +30,8 @@ def import_(target: Target, file: str, dry_run: bool, rules_moved: bool) -> None
     """Add the peers of a WireGuard server as clients.
 
     FILE is the server's wg-quick configuration, its systemd-networkd .netdev file, or wg-easy's wg0.json. Use - for
-    stdin. Nothing in it is executed, so a file that denies packets or runs a script needs --rules-moved.
+    stdin. Nothing in it is executed, so a file that denies packets or runs a script needs --rules-moved. So
+    does an export that limits its clients to fewer networks than this cluster does.
 
     A peer keeps its PresharedKey, AllowedIPs, Endpoint and PersistentKeepalive, and a name in its comment becomes its
     name and label. A peer that PiVPN or wg-easy has disabled stays disabled, and wg-easy's expiry dates are kept.
@@ -65,6 +66,7 @@ def import_(target: Target, file: str, dry_run: bool, rules_moved: bool) -> None
 
 def _row(peer: WireguardPeer, result: WireguardImport) -> tuple[object, ...]:
     state = "disabled" if peer.disabled else "enabled"
+    state += ", restricted" if peer.allow else ""
     state += ", in part" if peer.name in result.parts_left_out else ""
     return (
         peer.name,
@@ -94,9 +96,11 @@ def _summary(result: WireguardImport, dry_run: bool) -> str:
 def export(target: Target, local: bool) -> None:
     """Print a wg-quick configuration that lets a single plain server serve all clients.
 
-    It contains the gateways' private key and all preshared keys, so keep it secret. Disabled clients are commented out,
-    and `raftstore wireguard import` reads them back. A stored value that wg-quick would reject, such as an invalid
-    endpoint, is reported and left out. A plain server does not limit its clients to wireguard.networks.
+    It contains the gateways' private key and all preshared keys, so keep it secret. A stored value that wg-quick would
+    reject, such as an invalid endpoint, is reported and left out.
+
+    The server needs nftables, with which it limits its clients as the gateways do. Disabled and restricted clients are
+    commented out, and `raftstore wireguard import` reads them back as they were.
 
     Without a majority, run it on a gateway with --local. That reads the node's disk, so the node need not be running.
 

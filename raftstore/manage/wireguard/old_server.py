@@ -37,7 +37,10 @@ def check_is_enough(server: Server, given: Mapping[str, Any], *, has_key: bool) 
     if "clients" not in given and not _client_ranges(server, ()):
         missing.append("Give --clients RANGE, from which clients get their addresses.")
     if "networks" not in given:
-        missing.append("Give --network RANGE for each network that clients reach, or --network 0.0.0.0/0 for all.")
+        known = f" The file limits them to {','.join(map(str, server.networks))}." if server.networks else ""
+        missing.append(
+            f"Give --network RANGE for each network that clients reach, or --network 0.0.0.0/0 for all.{known}"
+        )
     if missing:
         raise ConfigError(f"{server.source} lacks settings that the gateways need. {' '.join(missing)}")
 

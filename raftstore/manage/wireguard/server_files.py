@@ -21,20 +21,24 @@ from raftstore.manage.progress import Progress, reporting, silent
 from raftstore.manage.wireguard.batches import batch_bounds
 from raftstore.manage.wireguard.clients import CHANGE_ATTEMPTS_MAX, about_expiry, about_full_table, gateways_of
 from raftstore.manage.wireguard.hosts import hosts_in_use, statuses_in_reach
+from raftstore.manage.wireguard.levels import why_not_narrowing
 from raftstore.manage.wireguard.server_key import check_server_key
 from raftstore.ownership.gateway_reports import GATEWAYS
 from raftstore.ownership.table_room import room_left
 from raftstore.protocol.ops import TABLE_ENTRIES_MAX, TableChanges
 from raftstore.system.programs import CommandError
 from raftstore.system.shell import shell_command
+from raftstore.system.wording import counted
 from raftstore.types import Reason
 from raftstore.wireguard.clients import entry as clients
+from raftstore.wireguard.clients.access import is_exclusion
 from raftstore.wireguard.clients.batches import Changes, batches
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, ClientEntry, Network, clients_in
 from raftstore.wireguard.clients.expiry import Expiry, expiry_of, storing
 from raftstore.wireguard.clients.file_settings import for_files
 from raftstore.wireguard.clients.hosts import HostsInUse
 from raftstore.wireguard.clients.keys import PresharedKeySeal, new_key, public_key, read_key
+from raftstore.wireguard.clients.reach import enforced_networks
 from raftstore.wireguard.clients.retired import Retired
 from raftstore.wireguard.clients.roster import LABEL_CHARS_MAX, Roster, check_endpoint, in_usual_form
 from raftstore.wireguard.kernel import state as kernel
@@ -43,7 +47,13 @@ from raftstore.wireguard.server_files.dates import written_date
 from raftstore.wireguard.server_files.exportable import ExportableTable, names_to_resolve
 from raftstore.wireguard.server_files.model import Note, Server, ServerPeer
 from raftstore.wireguard.server_files.reading import read_server_file
-from raftstore.wireguard.server_files.rules import changes_for_packets, newly_translated_interfaces, refuse_restrictions
+from raftstore.wireguard.server_files.rules import (
+    changes_for_packets,
+    newly_translated_interfaces,
+    refuse_restrictions,
+    refuse_wider_networks,
+)
+from raftstore.wireguard.server_files.sections import RESTRICTED_MARK
 from raftstore.wireguard.server_files.writing import wg_quick_file
 
 REPORT_EVERY_CLIENTS = 250
@@ -76,6 +86,8 @@ class WireguardPeer(NamedTuple):
     """The interval of the server's keepalives, in seconds."""
     disabled: bool
     """Whether it is disabled in the file."""
+    allow: tuple[str, ...] = ()
+    """Its access list, or none if it is not restricted."""
 
 
 class WireguardImport(NamedTuple):
@@ -102,7 +114,7 @@ def preview_wireguard_import(file: Path | IO[bytes]) -> WireguardImport:
     """
     server = read_server_file(file)
     roster = Roster(tunnel_addresses=[str(address.ip) for address in server.addresses])
-    plan = _Planner(roster, server.private_key or new_key(), {}, TABLE_ENTRIES_MAX).plan(server)
+    plan = _Planner(roster, server.private_key or new_key(), {}, TABLE_ENTRIES_MAX, None).plan(server)
     return _result(server, plan, added=list(plan.new))
 
 
@@ -112,13 +124,15 @@ async def import_wireguard_clients(
     """Add the peers in a file of wg-quick, systemd-networkd or wg-easy as clients. `file` is a path or a binary file.
 
     Expiry dates of wg-easy and of `export_wireguard_server` are kept. A peer whose date has passed is added as expired.
+    The access lists of an export are kept too.
 
     Existing clients are never changed, so a second call adds only what an interrupted one missed. A peer whose key has
     been removed or replaced in the cluster is left out. The gateways' key file must be on this machine.
 
     Nothing is changed if the file is invalid (ConfigError), or if its key or the key file differs from the gateways'
     key (RefusedError). A file that denies packets, or runs a script that may, raises ConfigError too, unless
-    `rules_moved` confirms that the gateways have those rules.
+    `rules_moved` confirms that the gateways have those rules. So does an export whose `networks` are narrower than
+    this cluster's.
     """
     server = read_server_file(file)
     if not rules_moved:
@@ -133,7 +147,10 @@ async def import_wireguard_clients(
         )
     async with cluster.connect() as client:
         statuses = await statuses_in_reach(cluster)
-        check_server_key(gateways, public_key(private_key), statuses, await client.read_table())
+        table = await client.read_table()
+        check_server_key(gateways, public_key(private_key), statuses, table)
+        if not rules_moved:
+            refuse_wider_networks(server, enforced_networks(gateways, table.entries))
         writer = _Writer(client, await hosts_in_use(cluster, gateways, await client.cluster_map(), statuses), progress)
         plan = await writer.write(server, cluster.config, private_key)
     warnings = tuple(_differences(server, gateways, plan))
@@ -146,7 +163,8 @@ async def export_wireguard_server(cluster: Cluster, *, local: bool = False, prog
     Disabled and expired clients are commented out. A plain server has no expiry dates, so `progress` is notified of
     each upcoming one. The dates are kept in comments, from which an import restores them.
 
-    Restricted clients are commented out too, because a plain server would let them reach everything.
+    The file has nftables rules for `networks`, the metadata services and the access lists. Restricted clients are still
+    commented out, because `wg setconf` runs no rules. An import restores them as they were.
 
     A stored value that `wg-quick` would reject is left out, and so is a client that cannot be served at all. Each is
     reported to `progress` and in a comment at the top of the file.
@@ -162,7 +180,7 @@ async def export_wireguard_server(cluster: Cluster, *, local: bool = False, prog
     entries = await asyncio.to_thread(_own_entries, cluster, progress) if local else await _agreed_entries(cluster)
     table = ExportableTable(entries, gateways, private_key)
     peers = [_as_peer(stored, seal) for stored in _as_of_now(table.entries, progress)]
-    remarks = [*table.remarks, *_about_restricted(table.entries), *names_to_resolve(peers)]
+    remarks = [*table.remarks, *_about_restricted(peers), *names_to_resolve(peers)]
     if auto_keys(gateways):
         try:
             gateways = with_interface(gateways, lan_interface(gateways, kernel.links()))
@@ -172,31 +190,28 @@ async def export_wireguard_server(cluster: Cluster, *, local: bool = False, prog
         progress(remark)
     with suppress(CommandError):  # The endpoint appears only in a comment, which must not prevent moving out.
         gateways = replace(gateways, endpoint=for_files(gateways, entries).endpoint)
-    return wg_quick_file(gateways, private_key, sorted(peers, key=lambda peer: peer.name), remarks)
+    return wg_quick_file(gateways, private_key, sorted(peers, key=lambda peer: peer.name), remarks, entries)
 
 
-def _about_restricted(entries: Mapping[str, bytes]) -> Iterator[str]:
-    for name, entry in sorted(clients.all_clients_in(entries).items()):
-        if entry.allow:
-            advice = f"Enable it only where it is restricted to {', '.join(entry.allow)}."
-            yield clients.printable(f"{name} is commented out, because this file has no access lists. {advice}")
+def _about_restricted(peers: Iterable[ServerPeer]) -> Iterator[str]:
+    if count := sum(bool(peer.allow) and not peer.is_disabled for peer in peers):
+        yield (
+            f"This file comments out {counted(count, 'restricted client')}, because `wg setconf` runs no rules. If "
+            f'wg-quick starts the server, its rules apply, and you can remove each "{RESTRICTED_MARK} ".'
+        )
 
 
 def _as_of_now(entries: Mapping[str, bytes], progress: Progress) -> Iterator[_Stored]:
-    """Apply expiry dates, because a cluster without a majority cannot disable the clients that have expired.
-
-    Also disable the restricted clients.
-    """
+    """Apply expiry dates, because a cluster without a majority cannot disable the clients that have expired."""
     for stored in _stored_in(entries):
         expiry = stored.expiry
-        if stored.entry.allow:  # Only an operator may enable it, and no new date.
-            yield stored._replace(is_disabled=True, expiry=expiry and expiry._replace(has_disabled=False))
-        elif expiry is None or stored.is_disabled:
+        if expiry is None or stored.is_disabled:
             yield stored
         elif expiry.at_s <= time.time():
             yield stored._replace(is_disabled=True, expiry=expiry._replace(has_disabled=True))
         else:
-            progress(f"{about_expiry(clients.printable(stored.name), expiry.at_s)} A plain server keeps serving it.")
+            effect = "A plain server ignores that." if stored.entry.allow else "A plain server keeps serving it."
+            progress(f"{about_expiry(clients.printable(stored.name), expiry.at_s)} {effect}")
             yield stored
 
 
@@ -252,7 +267,10 @@ class _ImportPlan:
 class _Planner:
     """Sorts the peers of a file by what is to be done with them. A client is identified by its key, not its name."""
 
-    def __init__(self, roster: Roster, private_key: str, entries: Mapping[str, bytes], room: int) -> None:
+    def __init__(
+        self, roster: Roster, private_key: str, entries: Mapping[str, bytes], room: int, why_not_excluding: str | None
+    ) -> None:
+        self._why_not_excluding = why_not_excluding
         self._roster = roster
         self._room = room  # how many more entries fit into the table
         self._why_full = about_full_table(entries)
@@ -303,6 +321,8 @@ class _Planner:
         needed = 1 if peer.expires_at is None else 2
         if needed > self._room:
             raise InvalidArgument("clients", self._why_full)
+        if self._why_not_excluding and any(map(is_exclusion, entry.allow)):
+            raise InvalidArgument("allow", f"excluding a network {self._why_not_excluding}")
         entry = self._roster.admit(peer.name, entry, disabled=peer.is_disabled)
         self._room -= needed
         expiry = None if peer.expires_at is None else Expiry(entry.key, peer.expires_at, peer.has_expired)
@@ -343,6 +363,7 @@ class _Planner:
             networks=networks,
             endpoint=peer.endpoint,
             keepalive=peer.keepalive,
+            allow=peer.allow,
         )
 
     def _check_is_same(self, peer: ServerPeer, client: ServerPeer) -> None:
@@ -352,6 +373,7 @@ class _Planner:
             "PresharedKey": client.preshared_key == peer.preshared_key,
             "Endpoint": client.endpoint == peer.endpoint,
             "PersistentKeepalive": client.keepalive == peer.keepalive,
+            "its access list": peer.allow in ((), client.allow),
         }
         if different := " and ".join(name for name, same in is_same.items() if not same):
             problem = f"the client {client.name} has this key, but differs in {different}"
@@ -425,7 +447,8 @@ class _Writer:
         cluster_map = await self._client.cluster_map()
         if self._plan is None or not self._fits_plan(table.entries):
             roster = Roster(table.entries, config, self._hosts)
-            plan = _Planner(roster, private_key, table.entries, room_left(table.entries)).plan(server)
+            room = room_left(table.entries)
+            plan = _Planner(roster, private_key, table.entries, room, why_not_narrowing(cluster_map)).plan(server)
             self._plan = plan
             self._expected = dict(table.entries)
             self._total = len(self.added) + len(plan.new)
@@ -480,6 +503,7 @@ def _as_peer(stored: _Stored, seal: PresharedKeySeal) -> ServerPeer:
         preshared_key=preshared_key,
         endpoint=entry.endpoint,
         keepalive=entry.keepalive,
+        allow=entry.allow,
         is_disabled=stored.is_disabled,
         expires_at=None if stored.expiry is None else stored.expiry.at_s,
         has_expired=stored.expiry is not None and stored.expiry.has_disabled,
@@ -531,4 +555,5 @@ def _described(peer: ServerPeer) -> WireguardPeer:
         endpoint=peer.endpoint,
         keepalive=peer.keepalive,
         disabled=peer.is_disabled,
+        allow=peer.allow,
     )

@@ -104,7 +104,8 @@ def _parts(entry: ClientEntry) -> Iterator[tuple[str, object]]:
 def names_to_resolve(peers: Iterable[ServerPeer]) -> Iterator[str]:
     """Yield a warning for each endpoint that is a host name. Only the new server can tell whether it resolves."""
     for peer in peers:
-        if peer.endpoint and not peer.is_disabled and (endpoint := Address.parse(peer.endpoint)).ip is None:
+        is_active = not (peer.is_disabled or peer.allow)
+        if peer.endpoint and is_active and (endpoint := Address.parse(peer.endpoint)).ip is None:
             yield printable(
                 f"wg-quick does not start unless it can resolve {endpoint.host}. "
                 f"If it cannot, delete the Endpoint of {peer.name}."

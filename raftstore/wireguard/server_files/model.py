@@ -80,13 +80,14 @@ class ServerPeer:
     is_disabled: bool = False
     expires_at: int | None = None  # Unix time in seconds
     has_expired: bool = False  # whether expiry is the only reason that it is disabled
+    allow: tuple[str, ...] = ()  # its access list, or none if it is not restricted
     problem: str | None = None  # what is missing from the file, without which the peer cannot be served
     # The host part written in a network, such as 10.8.0.2 in 10.8.0.2/24. It is probably the peer's address.
     written_addresses: list[IPv4Address | IPv6Address] = field(default_factory=list, compare=False)
     # The line number of each setting by name, and of each item in AllowedIPs
     lines: dict[str | Network, int] = field(default_factory=dict, compare=False)
     lost_parts: list[Note] = field(default_factory=list, compare=False)  # invalid values that were skipped
-    has_undecodable_comment: bool = False  # whether its name or its date depends on bytes that are not UTF-8
+    has_undecodable_comment: bool = False  # whether its name, date or list depends on bytes that are not UTF-8
 
 
 @dataclass
@@ -100,6 +101,7 @@ class Server:
     port: int | None = None
     mtu: int | None = None
     endpoint: str | None = None  # the host that clients send to, possibly with a port
+    networks: list[Network] | None = None  # all that its clients reach, besides each other and the DNS servers
     has_nat: bool = False
     nat_device: str | None = None  # the output interface for NAT
     wg_easy_line: int | None = field(default=None, compare=False)  # the first comment that is in wg-easy's format

@@ -13,6 +13,7 @@ from raftstore.wireguard.server_files.dates import read_date_comment
 from raftstore.wireguard.server_files.hiding import holds_key
 from raftstore.wireguard.server_files.model import LineError, Network, Note, Server, ServerPeer
 from raftstore.wireguard.server_files.peer_names import read_comments
+from raftstore.wireguard.server_files.restrictions import read_list_comment
 from raftstore.wireguard.server_files.sections import Comments, Section
 from raftstore.wireguard.server_files.values import Setting
 
@@ -95,6 +96,7 @@ def _described(section: Section, comments: Comments) -> ServerPeer:
     name, label = read_comments(comments)
     peer = ServerPeer("", section.line, name, label, is_disabled=section.is_disabled)
     read_date_comment(peer, comments.first)
+    read_list_comment(peer, section, comments)
     return peer
 
 
@@ -135,6 +137,7 @@ def resolve(server: Server, drafts: Sequence[Draft]) -> list[ServerPeer]:
     for key, peer in disabled.items():
         if key in peers:
             server.note(peer.line, f"this disabled peer is left out, because line {peers[key].line} has the same key.")
+            peers[key].allow = peers[key].allow or peer.allow
     found = disabled | peers
     return [found[key] for key in dict.fromkeys(draft.peer.public_key for draft in drafts) if key in found]
 
@@ -178,6 +181,7 @@ class _Device:
         peer.label = peer.label or later.label
         peer.has_undecodable_comment |= later.has_undecodable_comment
         peer.problem = peer.problem or later.problem
+        peer.allow = peer.allow or later.allow
         peer.expires_at = peer.expires_at or later.expires_at
         if "PresharedKey" in draft.given:
             peer.preshared_key = later.preshared_key

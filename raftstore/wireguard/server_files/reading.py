@@ -95,7 +95,7 @@ def _read_drop_ins(file: Path | str, text: str) -> dict[str, str]:
 
 def _refuse_undecodable_names(server: Server) -> None:
     if peer := next((peer for peer in server.peers if peer.has_undecodable_comment), None):
-        cause = "a comment on this peer is not UTF-8, and may have its name or its expiry date."
+        cause = "a comment on this peer is not UTF-8, and may have its name, its expiry date or its access list."
         raise LineError(peer.line, f"{cause} {SAVE_AS_UTF_8}")
 
 

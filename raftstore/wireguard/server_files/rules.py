@@ -10,6 +10,9 @@ from fnmatch import fnmatchcase
 from ipaddress import ip_network
 
 from raftstore.errors import ConfigError
+from raftstore.system.shell import shell_command
+from raftstore.system.wording import listed
+from raftstore.wireguard.clients.access_effects import is_covered
 from raftstore.wireguard.server_files.hiding import shown
 from raftstore.wireguard.server_files.model import COMMAND_CHARS_MAX, Command, Network, Note, Server
 from raftstore.wireguard.server_files.nat import DELETES, adds_source_nat
@@ -59,6 +62,17 @@ def refuse_restrictions(server: Server) -> None:
         problem = "replacing this server may lift restrictions of its clients, so nothing was changed"
         remedy = "Once the gateways have these rules, or if they need none, add --rules-moved."
         raise ConfigError("\n  ".join([f"{server.source}: {problem}.", *map(str, notes), remedy]))
+
+
+def refuse_wider_networks(server: Server, enforced: Iterable[Network]) -> None:
+    """Raise ConfigError if gateways that let clients reach these networks allow more than an exported server."""
+    if server.networks is None:
+        return
+    if wider := listed(str(network) for network in enforced if not is_covered(network, server.networks)):
+        problem = f"this server keeps its clients from reaching all of {wider}, but the gateways do not"
+        narrowing = shell_command("raftstore wireguard client-settings --network", ",".join(map(str, server.networks)))
+        remedy = f"`{narrowing}` blocks the rest for all clients. If they may reach it, add --rules-moved."
+        raise ConfigError(f"{server.source}: {problem}, so nothing was changed. {remedy}")
 
 
 def _restrictions(server: Server) -> Iterator[Note]:

@@ -11,12 +11,15 @@ from raftstore.wireguard.server_files.model import SERVER_SECTIONS_MAX, LineErro
 from raftstore.wireguard.server_files.values import Setting
 
 DISABLED_MARK = "#[disabled]"  # PiVPN prefixes each line of a disabled peer with this.
+# This precedes each line of a peer with an access list. Other programs take those lines for comments, and so do not
+# serve or import the peer without its list.
+RESTRICTED_MARK = "#[restricted]"
 NAME_CHARS_MAX = 40  # A longer word cannot be a misspelled key.
 
 Line = tuple[int, str]  # with its number
 
 _ESCAPE = "\x1b"
-_DISABLED = re.compile(r"#\s*\[disabled\]\s*", re.IGNORECASE)
+_MARKS = re.compile(r"(?:#\s*\[(?:disabled|restricted)\]\s*)+", re.IGNORECASE)
 
 
 @dataclass(repr=False)  # A comment may contain a key.
@@ -44,8 +47,14 @@ class Section:
     line: int
     title: str
     is_disabled: bool
+    is_restricted: bool = False
     lines: list[Line] = field(default_factory=list, repr=False)  # without comments
     comments: Comments = field(default_factory=Comments)
+
+    @property
+    def is_commented_out(self) -> bool:
+        """Whether `wg` takes its lines for comments."""
+        return self.is_disabled or self.is_restricted
 
     def settings(self, known: Collection[str]) -> Iterator[Setting]:
         """Yield the settings. A name that is in `known` is normalized to its spelling there."""
@@ -90,11 +99,11 @@ class _Splitter:
 
     def __init__(self) -> None:
         self.sections: list[Section] = []
-        self._enabled: Section | None = None  # To `wg`, a disabled section is just comments and does not end this one.
+        self._enabled: Section | None = None  # To `wg`, a marked section is just comments and does not end this one.
         self._blocks: list[list[str]] = [[]]  # the comments since the last other line, split at blank lines
 
     def take(self, number: int, text: str) -> None:
-        mark = _DISABLED.match(text)
+        mark = _MARKS.match(text)
         text = text[mark.end() :] if mark else text
         content, sign, comment = text.partition("#")
         if is_undecodable(content):
@@ -108,13 +117,14 @@ class _Splitter:
         elif not content:
             self._blocks[-1].append(text)
         elif (title := title_of(content)) is not None:
-            self._begin(Section(number, title, is_disabled=mark is not None), sign + comment)
+            marks = mark[0].lower() if mark else ""
+            self._begin(Section(number, title, "disabled" in marks, "restricted" in marks), sign + comment)
         elif mark is None:
             if self._enabled is None:
                 advice = "Remove it, or use a WireGuard configuration file."
                 raise LineError(number, f'only comments can come before [Interface], and nothing before "{{". {advice}')
             self._add(self._enabled, number, content)
-        elif self.sections and self.sections[-1].is_disabled:
+        elif self.sections and self.sections[-1].is_commented_out:
             self._add(self.sections[-1], number, content)
 
     def end(self) -> None:
@@ -131,7 +141,7 @@ class _Splitter:
         section.comments.beside = [beside] if beside else []
         self._blocks = [[]]
         self.sections.append(section)
-        if not section.is_disabled:
+        if not section.is_commented_out:
             self._enabled = section
 
     def _add(self, section: Section, number: int, content: str) -> None:

@@ -11,7 +11,8 @@ from raftstore.wireguard.server_files.hiding import holds_key, shown, shown_valu
 from raftstore.wireguard.server_files.model import COMMAND_CHARS_MAX, Command, LineError, Server
 from raftstore.wireguard.server_files.nat import Tunnel, adds_source_nat, output_interface
 from raftstore.wireguard.server_files.peers import PEER_KEYS, Draft, note_repetition, resolve
-from raftstore.wireguard.server_files.sections import Section, guess, numbered, split_sections, title_of
+from raftstore.wireguard.server_files.restrictions import read_lists_in_prose, without_own_limits
+from raftstore.wireguard.server_files.sections import Line, Section, guess, numbered, split_sections, title_of
 from raftstore.wireguard.server_files.values import Setting
 
 HOOKS = ("PreUp", "PostUp", "PreDown", "PostDown")
@@ -91,20 +92,22 @@ class _WgQuickReader:
         self._given: dict[str, int] = {}  # the line number of each setting in [Interface]
         self._loaded_keys: dict[str, int] = {}  # the line that loads a peer's preshared key, by public key
         self._hooks: list[Setting] = []
+        self._comments: list[Line] = []
         self.android_setting: Setting | None = None
 
     def read_comments(self, text: str) -> None:
-        for number, line in numbered(text):
+        self._comments = [(number, line) for number, line in numbered(text) if line.startswith("#")]
+        for number, line in self._comments:
             if (endpoint := _ENDPOINT.fullmatch(line)) and not holds_key(line):
                 self._server.endpoint = endpoint[1]
-            elif line.startswith("#") and title_of(line.lstrip("#")) == "peer":
+            elif title_of(line.lstrip("#")) == "peer":
                 self._server.note(number, "this peer is commented out, so it is not imported.")
             elif self._server.wg_easy_line is None and _WG_EASY_CLIENT.fullmatch(line):
                 self._server.wg_easy_line = number
 
     def read_section(self, section: Section) -> None:
-        if section.is_disabled:
-            self._read_disabled(section)
+        if section.is_commented_out:
+            self._read_commented_out(section)
         elif section.title == "peer":
             self._read_peer(section)
         elif section.title == "interface":
@@ -117,6 +120,7 @@ class _WgQuickReader:
     def finish(self, device: str | None = None) -> Server:
         server = self._server
         server.peers = resolve(server, self._drafts)
+        read_lists_in_prose(server, self._comments)
         self._read_hooks(Tunnel(server, device))
         for peer in server.peers:
             if line := self._loaded_keys.get(peer.public_key):
@@ -132,7 +136,7 @@ class _WgQuickReader:
     def _read_hooks(self, tunnel: Tunnel) -> None:
         """Hooks are read last, because the direction of a NAT rule depends on the peers' addresses."""
         with_proxy = set()
-        for setting in self._hooks:
+        for setting in without_own_limits(self._server, self._comments, self._hooks):
             if _OWN_PROXY_HOOK.fullmatch(setting.value):  # An export has thousands, and one warning is enough.
                 if setting.name in with_proxy:
                     continue
@@ -193,13 +197,14 @@ class _WgQuickReader:
             self._given[setting.name] = setting.line
             self._server.note(setting.line, f"{setting.name} is not imported. {replacement}")
 
-    def _read_disabled(self, section: Section) -> None:
+    def _read_commented_out(self, section: Section) -> None:
         """To `wg` these lines are comments, so a mistake in them does not invalidate the file."""
         try:
             if section.title == "peer":
                 self._read_peer(section)
         except LineError as problem:
-            self._server.note(section.line, f"this disabled peer is left out, because of {problem}")
+            kind = "disabled" if section.is_disabled else "restricted"
+            self._server.note(section.line, f"this {kind} peer is left out, because of {problem}")
 
     def _read_peer(self, section: Section) -> None:
         draft = Draft.of(section)

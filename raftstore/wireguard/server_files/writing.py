@@ -1,46 +1,60 @@
 """Writes a `wg-quick` file that lets one plain server replace the gateways."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import ip_network
+from types import MappingProxyType
 
 from raftstore.config import Address, WireguardTable
 from raftstore.config.wireguard import tunnel_interfaces
 from raftstore.wireguard.clients.long_lines import list_lines
+from raftstore.wireguard.clients.reach import enforced_networks
 from raftstore.wireguard.server_files.dates import date_comments
+from raftstore.wireguard.server_files.limits import limit_hooks
 from raftstore.wireguard.server_files.model import ServerPeer
 from raftstore.wireguard.server_files.peer_names import own_comment
-from raftstore.wireguard.server_files.sections import DISABLED_MARK
+from raftstore.wireguard.server_files.restrictions import limit_comments, list_comments
+from raftstore.wireguard.server_files.sections import DISABLED_MARK, RESTRICTED_MARK
 
 _NAT_TABLE = "inet nat-%i"  # wg-quick replaces %i with the device name.
 _FORWARDING = {4: "ipv4/ip_forward", 6: "ipv6/conf/all/forwarding"}
 
 
 def wg_quick_file(
-    gateways: WireguardTable, private_key: str, peers: Sequence[ServerPeer], remarks: Sequence[str] = ()
+    gateways: WireguardTable,
+    private_key: str,
+    peers: Sequence[ServerPeer],
+    remarks: Sequence[str] = (),
+    entries: Mapping[str, bytes] = MappingProxyType({}),
 ) -> str:
-    """Return the file's contents. Only the peers' names and labels may be free text. Each remark is one line."""
+    """Return the file's contents. Only the peers' names and labels may be free text. Each remark is one line.
+
+    `entries` is the shared table, which may change what clients reach.
+    """
     head = [*_head(gateways), *(f"# {remark}" for remark in remarks)]
-    parts = [head, _interface(gateways, private_key, peers), *map(_peer, peers)]
+    parts = [head, _interface(gateways, private_key, peers, entries), *map(_peer, peers)]
     return "\n\n".join("\n".join(lines) for lines in parts) + "\n"
 
 
 def _head(gateways: WireguardTable) -> Iterator[str]:
     yield f"# Written by `raftstore wireguard export`. Clients send to {gateways.public_endpoint}."
     yield "# Stop the gateways before you start this server, and point that address at it."
-    if gateways.networks and "0.0.0.0/0" not in gateways.networks:
-        yield "# Unlike the gateways, this server does not keep clients to `networks`. That takes firewall rules."
+    yield "# It needs wg-quick and nftables, which limit what clients reach. Restart it after `nft flush ruleset`."
     if gateways.endpoint:
         endpoint = Address.parse(gateways.endpoint)
         yield f"# ENDPOINT {endpoint.host if endpoint.port == gateways.port else endpoint}"
 
 
-def _interface(gateways: WireguardTable, private_key: str, peers: Sequence[ServerPeer]) -> Iterator[str]:
+def _interface(
+    gateways: WireguardTable, private_key: str, peers: Sequence[ServerPeer], entries: Mapping[str, bytes]
+) -> Iterator[str]:
     yield "[Interface]"
     yield f"PrivateKey = {private_key}"
     yield f"ListenPort = {gateways.port}"
     yield from list_lines("Address = ", map(str, tunnel_interfaces(gateways)))
     if gateways.mtu:
         yield f"MTU = {gateways.mtu}"
+    hooks = list(limit_hooks(gateways, entries, peers))
+    yield from (*limit_comments(enforced_networks(gateways, entries), hooks), *hooks)
     versions = {ip_network(text).version for text in gateways.clients}
     versions |= {network.version for peer in peers for network in peer.allowed_ips}
     yield "# AppArmor may prevent wg-quick from enabling forwarding. If so, set these in /etc/sysctl.d."
@@ -105,13 +119,15 @@ def _peer(peer: ServerPeer) -> list[str]:
         "[Peer]",
         own_comment(peer),
         *date_comments(peer),
+        *list_comments(peer),
         *_setting("PublicKey", peer.public_key),
         *_setting("PresharedKey", peer.preshared_key),
         *list_lines("AllowedIPs = ", peer.allowed_ips),
         *_setting("Endpoint", peer.endpoint),
         *_setting("PersistentKeepalive", peer.keepalive),
     ]
-    return [f"{DISABLED_MARK} {line}" for line in lines] if peer.is_disabled else lines
+    marks = [mark for mark, applies in ((RESTRICTED_MARK, peer.allow), (DISABLED_MARK, peer.is_disabled)) if applies]
+    return [" ".join([*marks, line]) for line in lines]
 
 
 def _setting(name: str, value: object) -> list[str]:

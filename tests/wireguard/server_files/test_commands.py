@@ -104,6 +104,7 @@ def test_a_dry_run_needs_only_the_file(sample, tmp_path, monkeypatch):
             "label": each["name"],
             "has_preshared_key": each["preshared_key"] is not None,
             "disabled": part == "disabled_peers",
+            "allow": [],
         }
         | {name: each[name] for name in ("public_key", "allowed_ips", "endpoint", "keepalive")}
         for part in ("peers", "disabled_peers")
@@ -347,6 +348,7 @@ def random_peer(rng, number):
         endpoint=sometimes(rng.choice(["site.example.org:1", "198.51.100.7:51820", "[fd00::7]:65535"])),
         keepalive=sometimes(rng.randint(1, 65_535)),
         is_disabled=rng.random() < 0.3,
+        allow=rng.choice([(), (), GUEST_LIST, ("10.0.0.20:443/tcp", "[fd00::20]:53")]),
     )
 
 
@@ -355,7 +357,7 @@ def stored(each):
     networks = tuple(map(str, each.allowed_ips))
     entry = ClientEntry(each.public_key, (), public_key(PRIVATE), each.label, sealed_key, networks)
     place = (DISABLED if each.is_disabled else CLIENTS) + each.name
-    return place, entry._replace(endpoint=each.endpoint, keepalive=each.keepalive).pack()
+    return place, entry._replace(endpoint=each.endpoint, keepalive=each.keepalive, allow=each.allow).pack()
 
 
 def test_export_and_import_agree(gateways):
@@ -380,10 +382,65 @@ def test_an_export_has_the_settings_of_the_gateways(gateways):
     assert (list(map(str, server.addresses)), server.endpoint) == (["192.0.2.1/24"], "vpn.example.org:443")
 
 
-@pytest.mark.parametrize(("networks", "is_lifted"), [("[]", False), ('["0.0.0.0/0"]', False), ('["10.0.0.0/8"]', True)])
-def test_an_export_says_that_it_lifts_the_limit_of_networks(gateways, networks, is_lifted):
-    gateways.path.write_text(f"{gateways.path.read_text()}networks = {networks}\n")
-    assert ("does not keep clients to `networks`" in gateways.export()) == is_lifted
+GUEST = INTERFACE + peer(2, "# raftstore client guest", "# raftstore allow 0.0.0.0/0, !10.0.0.0/24")
+GUEST_LIST = ("0.0.0.0/0", "!10.0.0.0/24")
+
+
+def exported_and_emptied(gateways):
+    text = gateways.export()
+    gateways.node.shared_table = Table(1, {})
+    return text
+
+
+@pytest.fixture
+def export_of_guest(gateways):
+    assert gateways.import_(GUEST).exit_code == 0
+    return exported_and_emptied(gateways)
+
+
+@pytest.mark.parametrize("mark", ["#[restricted] ", ""], ids=["as written", "uncommented"])
+def test_a_restricted_client_comes_back_with_its_list(gateways, export_of_guest, mark):
+    assert not any(key(2) in line for line in export_of_guest.splitlines() if not line.startswith("#"))
+    assert gateways.import_(export_of_guest.replace("\n#[restricted] ", f"\n{mark}")).exit_code == 0
+    assert gateways.clients()["guest"].allow == GUEST_LIST
+
+
+@pytest.mark.parametrize("damaged", ["", "allow", "allow 0.0.0.0/0, !10.0.0.0/", "allow !10.0.0.0/24"])
+def test_a_client_with_a_damaged_list_is_left_out(gateways, export_of_guest, damaged):
+    result = gateways.import_(export_of_guest.replace(f"allow {', '.join(GUEST_LIST)}", damaged))
+    assert result.exit_code == 6 and "guest is left out" in result.stderr and gateways.node.shared_table.entries == {}
+
+
+def test_an_exclusion_is_not_imported_below_level_6(gateways):
+    gateways.maps.append(gateways.maps[-1]._replace(level=5))
+    result = gateways.import_(GUEST)
+    assert result.exit_code == 6 and "needs protocol level 6" in result.stderr and gateways.clients() == {}
+
+
+def test_an_import_names_a_client_that_lacks_the_list_of_the_file(gateways):
+    gateways.import_(INTERFACE + peer(2))
+    assert "differs in its access list" in gateways.import_(GUEST).stderr
+
+
+def test_an_import_does_not_widen_the_networks_of_an_export(gateways):
+    narrow = ("wireguard", "client-settings", "--network", "10.0.0.16/28")
+    gateways.import_(INTERFACE + peer(2))
+    gateways.run(*narrow)
+    text = exported_and_emptied(gateways)
+    refused = gateways.import_(text)
+    assert refused.exit_code == 2 and " ".join(narrow) in refused.stderr and gateways.clients() == {}
+    assert gateways.import_(text, "--rules-moved").exit_code == 0
+    gateways.run(*narrow)
+    assert gateways.import_(text).exit_code == 0
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [("# raftstore networks", "#"), ("\nPostUp", "\nPreUp = nft add rule inet limits-%i tunnel drop\nPostUp")],
+)
+def test_the_edited_rules_of_an_export_need_a_confirmation(gateways, export_of_guest, old, new):
+    refused = gateways.import_(export_of_guest.replace(old, new, 1))
+    assert refused.exit_code == 2 and "denies packets" in refused.stderr
 
 
 SITE = ClientEntry(key(2), ("192.0.2.2",), public_key(PRIVATE), "North", None, ("172.16.7.0/24",), "198.51.100.7:1", 25)
