@@ -39,6 +39,12 @@ def test_pointless_options_are_refused(other: tuple[str, ...], problem: str) -> 
     assert "Starting" not in result.output
 
 
+def test_the_demo_leaves_a_node_its_reserve(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(total=1 << 40, free=330 << 20))
+    result = CliRunner().invoke(main, ["demo"])
+    assert (result.exit_code, "Set TMPDIR" in result.output, "Starting" in result.output) == (1, True, False)
+
+
 @pytest.mark.real_clock
 def test_wireguard(monkeypatch: pytest.MonkeyPatch) -> None:
     """Real gateways and a real client keep all promises."""

@@ -10,12 +10,15 @@ import shlex
 import subprocess
 import sysconfig
 import urllib.request
+from pathlib import Path
 
 import pytest
 
 from raftstore.testing.child import ChildProcess
 from raftstore.testing.devices import make_device
 from raftstore.testing.waiting import wait_until
+from tests.cli.audit_rig import write
+from tests.support.fake_cluster import cli
 from tests.wireguard.documented import ROOT
 from tests.wireguard.example_network import ExampleNetwork
 from tests.wireguard.rig import sh
@@ -147,3 +150,16 @@ def test_a_gateway_that_lacks_something_refuses_to_start(site, change, user, adv
 
 def test_a_command_finds_the_node_of_a_mounted_bundle(site):
     site.succeed("config", "check", "--config", "/etc/raftstore/cluster.conf", "--node", "vpn-1")
+
+
+def test_a_container_of_its_own_archives_a_full_volume(site):
+    """docs/operate/kubernetes.md has an init container do this for a pod that cannot start."""
+    config = site.directory / "cluster.conf"
+    config.write_text(f'{config.read_text()}\n[audit]\narchive = "/var/log/raftstore"\n')
+    assert cli("bundle", "--config", str(config)).exit_code == 0
+    host = site.hosts["vpn-1"]
+    host.inside(lambda: write(Path("/var/lib/raftstore/vpn-1/audit")))
+    sh(host, "mount -t tmpfs tmpfs /var/log; mount -o remount,size=1m /var/lib; cat /dev/zero >/var/lib/filler || true")
+    for command in ("archive", "verify"):
+        site.succeed("audit", command, "--config", "/etc/raftstore/cluster.conf")
+    sh(host, "test -s /var/log/raftstore/vpn-1/audit-0000000000000001.jsonl.gz")
