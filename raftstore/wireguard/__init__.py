@@ -9,7 +9,7 @@
 | `warm_clients.py` | Prepares the clients of other gateways for a takeover. |
 | `dialer.py`, `resolver.py`, `handshake_loop.py` | Initiates handshakes with clients. |
 | `refresher.py`, `restorer.py` | Repeats the gratuitous ARP, and restores what others have removed from the kernel. |
-| `counters.py`, `answers.py` | Infers from byte counters whether clients get through. |
+| `counters.py`, `answers.py`, `drops.py` | Infers from counters whether clients get through, and why not. |
 | `health_address.py`, `egress.py`, `first_day.py` | Checks the networks around the gateway. |
 | `firewall_watch.py`, `conntrack_watch.py` | Watches the firewall and the conntrack table. |
 | `shared_settings.py`, `comparison.py`, `other_gateways.py` | What the gateways must agree on, or know of each other. |

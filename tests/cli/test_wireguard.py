@@ -490,6 +490,30 @@ def test_the_list_fits_a_terminal_without_wrapping_an_address(gateways, monkeypa
     assert gateways.json("wireguard", "list")["clients"][0]["label"] == label
 
 
+def test_the_list_says_why_packets_were_dropped(gateways, monkeypatch):
+    causes = {"a": "networks", "b": "access_list", "c": "metadata", "d": "of a later release"}
+    seen = {}
+    for number, (name, cause) in enumerate(causes.items()):
+        gateways.run("wireguard", "add", name)
+        serve(gateways, name)
+        last = {"at": int(time.time()) - 7_200 * (4 - number), "destination": "192.0.2.1:22/tcp", "cause": cause}
+        seen[name] = {"dropped_packets": 1 + 1_000 * number, "last_dropped": last}
+    assert "DROPPED" not in gateways.run("wireguard", "list").stdout
+    gateways.nodes["vpn-1"].extra_status = {"clients": seen}
+    piped = gateways.run("wireguard", "list").stdout
+    assert "1 packet 8 h ago to 192.0.2.1:22/tcp, which `networks` does not allow" in piped
+    assert "1,001 packets, the last 6 h ago to 192.0.2.1:22/tcp, which its access list does not allow" in piped
+    first = gateways.json("wireguard", "list")["clients"][0]
+    assert first == first | seen["a"]
+
+    monkeypatch.setattr(output, "PIPED_WIDTH", 80)
+    monkeypatch.setattr("raftstore.cli.wireguard.table.DROPPING_CLIENTS_SHOWN_MAX", 2)
+    text = gateways.run("wireguard", "list").stdout
+    assert re.findall(r"^Dropped from (\w+): ", text, re.MULTILINE) == ["d", "c"]
+    assert "what was dropped from 2 more" in text
+    assert max(map(len, text.splitlines())) <= 80
+
+
 @pytest.mark.parametrize("name", ["accounting-laptop-2", "n" * 48])
 def test_the_list_never_folds_a_name_and_keeps_the_last_handshake(gateways, monkeypatch, name):
     gateways.run("wireguard", "add", name, "--label", "Accounting, second floor")

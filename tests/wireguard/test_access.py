@@ -96,6 +96,24 @@ def test_a_client_cannot_widen_its_own_access(net, mode):
     assert reached(net, own) == [UNLISTED[6]]
 
 
+def test_the_list_of_clients_says_why_one_gets_nowhere(net):
+    net.start(**KEYS, mode="floating")
+    net.wait_until_proven()
+    own = connect(net, command(net, "add", "contractor"))
+
+    def is_explained(destination, cause):
+        assert not reaches(net, own, 4, UNLISTED[4])
+        return re.search(rf"ago to {destination}:\d+/udp, which {cause} does not allow", command(net, "list"))
+
+    net.wait(lambda: is_explained(UNLISTED[4], "`networks`"))
+    command(net, "set", "contractor", "--allow", LISTED)
+    net.wait(lambda: is_explained(UNLISTED[4], "its access list"))
+    holder, standby = net.holder_and_standby()
+    net.wait(lambda: all(net.status_of(holder)["dropped_packets"][cause] for cause in ("networks", "access_list")))
+    assert not any(net.status_of(standby)["dropped_packets"].values())  # Probes go to hosts outside `networks`.
+    assert net.command("status").exit_code == 0
+
+
 def test_a_stopped_gateway_keeps_enforcing_networks(net):
     net.start(**KEYS, mode="floating")
     _, standby = net.holder_and_standby()

@@ -297,7 +297,7 @@ def list_(target: Target, expired: bool) -> None:
       unknown     Its gateway does not answer, or has 1,000 clients that were active more recently.
 
     EPOCH increases each time the client moves to another gateway. RECEIVED and SENT are counted at the gateway, since
-    the client moved there.
+    the client moved there. So are the packets that it has dropped because of `networks` or an access list.
 
     LAST MOVE shows when that was, and how soon the client answered its new gateway. This is not the length of the
     outage, because a gateway can only estimate when the previous one failed, and polls once a second.

@@ -2,7 +2,7 @@
 
 import textwrap
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from rich.table import Table
 
@@ -14,6 +14,7 @@ from raftstore.system.wording import byte_size
 from raftstore.wireguard.clients.entry import printable
 
 LABEL_WIDTH_MIN = 16  # Rather than lose a column, a terminal folds a longer label.
+DROPPING_CLIENTS_SHOWN_MAX = 5  # A terminal names this many clients whose packets were refused, the latest first.
 # The columns that a narrow terminal loses, in this order. A name is never folded, because people copy it into commands.
 DISPENSABLE = (
     ("EPOCH",),
@@ -26,6 +27,11 @@ DISPENSABLE = (
     ("LABEL",),
     ("ADDRESS",),
 )
+_DROP_CAUSES = {
+    "access_list": "its access list does not allow",
+    "networks": "`networks` does not allow",
+    "metadata": "is a cloud's metadata service",
+}
 
 
 def client_table(found: Sequence[WireguardClient], width: int) -> list[Table | str]:
@@ -35,6 +41,8 @@ def client_table(found: Sequence[WireguardClient], width: int) -> list[Table | s
         del cells["EXPIRES"]
     if not any(each.allow for each in found):
         del cells["ALLOW"]
+    if width < PIPED_WIDTH or not any(each.last_dropped for each in found):
+        del cells["DROPPED"]
     if width >= PIPED_WIDTH:
         return long_table(cells, full_widths(cells))
     for heading in cells.keys() & {"ADDRESS", "ALLOW"}:
@@ -45,6 +53,7 @@ def client_table(found: Sequence[WireguardClient], width: int) -> list[Table | s
     if not any(each.label for each in found):
         del cells["LABEL"]
     remarks = [f"{each.client} {_problem(each)}" for each in found if each.problem]
+    remarks += (line for remark in _about_drops(found) for line in textwrap.wrap(remark, width, break_on_hyphens=False))
     widths = full_widths(cells)
     if left_out := _leave_out(widths, width):
         remarks += textwrap.wrap(f"With `| less -S` you also see {', '.join(left_out)}.", width)
@@ -69,6 +78,23 @@ def _needed(widths: Widths) -> int:
 
 def _problem(found: WireguardClient) -> str | None:
     return found.problem and f"cannot be served: {printable(found.problem)}"
+
+
+def _about_drops(found: Sequence[WireguardClient]) -> Iterator[str]:
+    moments = [(last["at"], each) for each in found if (last := each.last_dropped)]
+    moments.sort(key=lambda moment: -moment[0])
+    for _, each in moments[:DROPPING_CLIENTS_SHOWN_MAX]:
+        yield f"Dropped from {each.client}: {_dropped(each)}."
+    if more := moments[DROPPING_CLIENTS_SHOWN_MAX:]:
+        yield f"With `| less -S` you see what was dropped from {len(more)} more."
+
+
+def _dropped(found: WireguardClient) -> str | None:
+    if (last := found.last_dropped) is None:
+        return None
+    packets = "1 packet" if found.dropped_packets == 1 else f"{found.dropped_packets:,} packets, the last"
+    cause = _DROP_CAUSES.get(last["cause"], "the gateway does not allow")  # A later release may know more causes.
+    return f"{packets} {_ago(last['at'])} to {printable(last['destination'])}, which {cause}"
 
 
 def _last_move(found: WireguardClient) -> str | None:
@@ -106,5 +132,6 @@ _COLUMNS: Mapping[str, Callable[[WireguardClient], object]] = {
     "SENT": lambda found: byte_size(found.sent_bytes),
     "EXPIRES": lambda found: found.expires_at and format_time(found.expires_at * 1000),
     "ALLOW": lambda found: printable(" ".join(map(str, found.allow))) or "all",
+    "DROPPED": _dropped,
     "LABEL": lambda found: found.label and printable(found.label),
 }

@@ -10,7 +10,7 @@ from raftstore.manage.cluster import Cluster
 from raftstore.manage.views import answers
 from raftstore.manage.wireguard.clients import gateways_of
 from raftstore.protocol.gateway_names import NOWHERE
-from raftstore.status import ClientStatus, Status
+from raftstore.status import ClientStatus, DroppedPacket, Status
 from raftstore.types import Session, SessionState
 from raftstore.wireguard.clients.entry import CLIENTS, ClientEntry, all_clients_in
 from raftstore.wireguard.clients.expiry import expiry_of
@@ -67,6 +67,10 @@ class WireguardClient(NamedTuple):
     """When it expires or expired, as Unix time in seconds."""
     allow: tuple[str, ...] = ()
     """The only destinations that it may reach, or none if it is not restricted."""
+    dropped_packets: int | None = None
+    """How many of its packets the gateway has refused since that move, if it reports any."""
+    last_dropped: DroppedPacket | None = None
+    """The last of those, with its `destination`, its `cause`, and the Unix time `at` which it was noticed."""
 
 
 async def list_wireguard_clients(cluster: Cluster, *, expired: bool = False) -> list[WireguardClient]:
@@ -126,6 +130,8 @@ def _described(
         keepalive=entry.keepalive,
         expires_at=None if expiry is None else expiry.at_s,
         allow=entry.allow,
+        dropped_packets=seen.get("dropped_packets"),
+        last_dropped=seen.get("last_dropped"),
     )
 
 

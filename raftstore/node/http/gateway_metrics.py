@@ -6,7 +6,7 @@ A node without a gateway has none of them, except `raftstore_gateway_problems` w
 from collections.abc import Iterable, Iterator, Mapping
 from typing import get_args
 
-from prometheus_client.metrics_core import GaugeMetricFamily, Metric
+from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from raftstore.ownership.gateway_reports import Fitness
 from raftstore.status import (
@@ -48,6 +48,8 @@ def gateway_metrics(status: Status) -> Iterator[Metric]:
         yield _probes(status)
     if "gate_closures" in status:
         yield from _closures(status["gate_closures"])
+    if "dropped_packets" in status:
+        yield _dropped(status["dropped_packets"])
     if "traffic" in status:
         yield from _traffic(status["traffic"])
     if status.get("mode") == "floating":
@@ -63,6 +65,14 @@ def _closures(closures: GateClosures) -> Iterator[Metric]:
     yield GaugeMetricFamily("raftstore_gate_closures_last_hour", text, value=closures["count"])
     text = "Total time the gate was closed in the last hour while the gateway had clients"
     yield GaugeMetricFamily("raftstore_gate_shut_last_hour_seconds", text, value=closures["total_ms"] / 1_000)
+
+
+def _dropped(counts: Mapping[str, int]) -> Metric:
+    text = "Packets from WireGuard clients that this gateway has refused: access_list, networks or metadata"
+    metric = CounterMetricFamily("raftstore_gateway_dropped_packets", text, labels=["cause"])
+    for cause, count in counts.items():
+        metric.add_metric([cause], count)
+    return metric
 
 
 def _traffic(traffic: TrafficStatus) -> Iterator[Metric]:

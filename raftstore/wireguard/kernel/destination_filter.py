@@ -11,7 +11,7 @@ The filters also block the metadata services of clouds (`clients/metadata.py`).
 """
 
 import re
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from ipaddress import collapse_addresses, ip_network
 from typing import Any
 
@@ -22,7 +22,9 @@ from raftstore.system.classic_bpf import Bytes, Instruction, Rule, as_bytecode, 
 from raftstore.system.programs import CommandError, run
 from raftstore.wireguard.clients.metadata import DNS_AND_NTP, METADATA_SERVICES, SCALEWAY_IPV6, blocked_services
 from raftstore.wireguard.kernel.destinations import configured_destinations
+from raftstore.wireguard.kernel.drop_counter import DropCounter, reach_of_all
 from raftstore.wireguard.kernel.probe_peer import DROP, GO_ON, LAYOUTS
+from raftstore.wireguard.kernel.services import Reach
 from raftstore.wireguard.kernel.state import EVERYWHERE, MARK, Network, number_of
 
 # More networks get more filters, because the kernel may refuse to delete a filter that is larger than one page.
@@ -38,8 +40,10 @@ Program = list[Instruction]
 class DestinationFilter:
     """The filters on one gateway's tunnel. All methods block, and must run in the data path thread."""
 
-    def __init__(self, settings: WireguardTable) -> None:
+    def __init__(self, settings: WireguardTable, node_id: str) -> None:
         self._tunnel = settings.device
+        self.counter = DropCounter(settings.device, node_id)
+        self._counted: Reach | None = None
         self.allowed: frozenset[Network] | None = None  # None until the node has caught up. Any thread may read this.
         self._wanted = _bytecodes(configured_destinations(settings))
         self._filtered: int | None = None  # the interface index of the tunnel, if it has a complete set of filters
@@ -48,6 +52,7 @@ class DestinationFilter:
         """Allow only these destinations from now on. If this fails, `restore` retries."""
         self.allowed = networks
         self._wanted = _bytecodes(networks)
+        self._counted = reach_of_all(networks)
         self.restore()
 
     def ensure(self) -> None:
@@ -60,7 +65,13 @@ class DestinationFilter:
 
         Until `allow` is called, those of a previous process stay, because they also cover the shared table.
         """
-        current = self._current()
+        filters = show_filters(self._tunnel, "ingress")
+        changed = self._reconcile(_ours(filters))
+        if self._counted is not None:
+            self.counter.restore(self._counted, filters)
+        return changed
+
+    def _reconcile(self, current: Mapping[int, str]) -> list[str]:
         number = number_of(self._tunnel)
         is_complete = _metadata_filter() in current.values()  # That one is added last.
         self._filtered = number if is_complete else None
@@ -85,9 +96,10 @@ class DestinationFilter:
     def _selector(self, handle: int) -> str:
         return f"dev {self._tunnel} ingress prio {_PRIORITY} protocol all handle {handle:#x} bpf"
 
-    def _current(self) -> dict[int, str]:
-        listed = _LISTED.findall(show_filters(self._tunnel, "ingress"))
-        return {int(handle, 16): code for handle, code in listed if int(handle, 16) in _HANDLES}
+
+def _ours(filters: str) -> dict[int, str]:
+    """Return the bytecode of each handle in the output of `tc filter show`."""
+    return {int(handle, 16): code for handle, code in _LISTED.findall(filters) if int(handle, 16) in _HANDLES}
 
 
 def _bytecodes(allowed: Collection[Network]) -> dict[str, None]:

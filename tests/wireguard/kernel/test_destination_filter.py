@@ -20,6 +20,7 @@ from raftstore.wireguard.clients.client_file import configuration
 from raftstore.wireguard.clients.entry import ClientEntry
 from raftstore.wireguard.clients.keys import new_key, public_key
 from raftstore.wireguard.kernel.destination_filter import NETWORKS_PER_FILTER
+from raftstore.wireguard.kernel.drop_counter import reach_of_all
 from raftstore.wireguard.probe.packets import datagram
 
 pytestmark = pytest.mark.real_clock
@@ -161,6 +162,17 @@ def test_many_networks_pass_exactly(lone):
         edges = [host for each in networks for host in (each[0] - 1, each[0], each[-1], each[-1] + 1)]
         hosts = [*edges, ip_address("10.20.0.9"), ip_address("2001:db8::1")]
         assert reachable(lone.first, *hosts) == [host for host in hosts if any(host in each for each in networks)]
+
+
+@pytest.mark.parametrize("networks", [LAN, ("0.0.0.0/0", "::/0"), ("169.254.0.0/16", "fd00:42::/64")])
+def test_the_counter_expects_what_the_filters_do(lone, networks):
+    lone.first.start(networks=LAN)
+    allow(lone.first, networks)
+    reach = reach_of_all(list(map(ip_network, networks)))
+    for host in map(ip_address, (*METADATA, "fd00:42::42", "10.20.0.9", "192.0.2.1", "2001:db8::1")):
+        innermost = max((each for each in reach if host in each), key=lambda each: each.prefixlen, default=None)
+        expected = [p for p in (53, 80) if any(socket.IPPROTO_TCP << 16 | p in r for r in reach.get(innermost, ()))]
+        assert passing(lone.first, [packet(host, 53), packet(host, 80)]) == [packet(host, port) for port in expected]
 
 
 def test_a_network_far_from_all_others_passes_as_a_whole(lone):
