@@ -291,6 +291,7 @@ def describe_metrics() -> list[Metric]:
         "gate_closures": {"count": 0, "total_ms": 0},
         "traffic": {"is_answering": False, "unanswered_clients": 0, "silent_clients": 0},
         "client_counts": {"connected": 0, "disabled": 0},
+        "dropped_packets": {},
         "counters": dict.fromkeys((*_LEVELS, *_COUNTERS), 0),
         "histograms": {name: {"le": [], "counts": [0], "sum": 0} for name in _HISTOGRAMS},
     }

@@ -19,7 +19,7 @@ from raftstore.errors import InvalidArgument
 
 ACCESS_RULES_MAX = 16  # The entries of one WireGuard client's access list. More raise InvalidArgument.
 # The distinct access lists in a cluster. Any number of clients can share one. One more raises InvalidArgument, because
-# each is a chain that every check of a gateway's firewall has to read.
+# every gateway compiles all of them whenever one changes.
 ACCESS_LISTS_MAX = 256
 EXCLUDED = "!"  # precedes an excluded network
 ICMP = "icmp"
