@@ -1,6 +1,7 @@
 """One real OpenVPN server with its hook, and without a node."""
 
 import os
+import re
 import subprocess
 import tempfile
 from collections.abc import Iterator
@@ -32,6 +33,9 @@ AS_IN_THE_UNIT = ("setpriv", "--bounding-set=-all,+net_admin,+net_raw,+net_bind_
 
 def inline(**blocks: str) -> str:
     return "".join(f"<{name}>\n{text}</{name}>\n".replace("crl_", "crl-") for name, text in blocks.items())
+
+
+TRUST = inline(ca=ROOT.pem + RETIRED.pem)
 
 
 class Gateway:
@@ -69,23 +73,35 @@ class Gateway:
         self.host.processes.append(ChildProcess(command, log=log))
         return log
 
-    def admits(self, client: Identity | None = ALICE, trust: str = inline(ca=ROOT.pem + RETIRED.pem)) -> bool:
-        """Return whether this client can log in. Without a certificate it has a password."""
-        proof = inline(cert=client.pem, key=client.key_pem) if client else "auth-user-pass password\n"
-        lines = f"client\ndev tun\nifconfig-noexec\nroute-nopull\nnobind\nremote 127.0.0.1\n{trust}{proof}"
-        self.write({"client.conf": lines, "password": "alice\nsecret\n"})
-        log = self._run("client", ["client.conf"])
+    def start_client(self, lines: str, password: str = "secret") -> Path:
+        """Start a client with these further lines, and return its log. Alice's password is in the file `password`."""
+        common = "client\ndev tun\nifconfig-noexec\nroute-nopull\nnobind\nremote 127.0.0.1\n"
+        self.write({"client.conf": common + lines, "password": f"alice\n{password}\n"})
+        return self._run(f"client-{len(self.host.processes)}", ["client.conf"])
 
-        def is_refused() -> bool:
-            return "has expired" in "".join(
-                line
-                for path in (log, self.directory / "server.log")
-                for line in path.read_text().splitlines()
-                if "VERIFY ERROR" in line
-            )
+    def refusal(self, client: Identity | None = ALICE, trust: str = TRUST, chain: str = "") -> str:
+        """Return the line in which either side refuses this client's login, or nothing.
 
-        wait_until(lambda: is_refused() or "Sequence Completed" in log.read_text())
-        return "Sequence Completed" in log.read_text()
+        Without a certificate it has a password. It also sends the authorities in `chain`.
+        """
+        proof = inline(cert=client.pem + chain, key=client.key_pem) if client else "auth-user-pass password\n"
+        server_log = self.directory / "server.log"
+        before = len(server_log.read_text())
+        log = self.start_client(trust + proof)
+
+        def last_line() -> str | None:
+            lines = (log.read_text() + server_log.read_text()[before:]).splitlines()
+            return next((line for line in lines if re.search("VERIFY (ERROR|CRL)|Sequence Completed", line)), None)
+
+        line = wait_until(last_line)
+        self.host.processes[-1].kill()
+        return line if "VERIFY" in line else ""
+
+    def admits(self, client: Identity | None = ALICE, trust: str = TRUST) -> bool:
+        """Return whether this client can log in, or is refused because something has expired."""
+        refusal = self.refusal(client, trust)
+        assert not refusal or "has expired" in refusal
+        return not refusal
 
     def instances(self, *prefix: str) -> list[str]:
         """Return the lines of the hook's `instances`."""
@@ -94,10 +110,14 @@ class Gateway:
         assert (done.returncode, done.stderr) == (0, "")
         return done.stdout.replace(f"{self.directory}/", "").splitlines()
 
-    def check(self, *prefix: str) -> str:
-        """Return the reason why `check` fails, or nothing."""
+    def run_check(self, *prefix: str) -> subprocess.CompletedProcess[str]:
         command = [*self.host.enter, *prefix, SCRIPTS / "hook", "check"]
-        done = subprocess.run(command, env=self.environment, capture_output=True, text=True, timeout=PATIENCE_S)
+        return subprocess.run(command, env=self.environment, capture_output=True, text=True, timeout=PATIENCE_S)
+
+    def check(self, *prefix: str) -> str:
+        """Return the reason why `check` fails, or nothing. In place of waiting, a rewrite has begun long ago."""
+        self.write({"socket+unlisted": "0\n"})
+        done = self.run_check(*prefix)
         assert (done.returncode, done.stderr) == (1 if done.stdout else 0, "")
         return done.stdout.replace(f"{self.directory}/", "")
 

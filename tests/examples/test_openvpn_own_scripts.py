@@ -116,11 +116,17 @@ def test_a_password_check_decides_after_openvpn_has_gone_on(tmp_path, code, verd
     assert PasswordCheck(tmp_path, code).verdict.read_text() == verdict
 
 
-@pytest.mark.parametrize(
-    ("arguments", "environment"),
-    [([], {"auth_control_file": "x"}), (["/tmp/openvpn_up_1.tmp"], {"auth_control_file": "x"}), (["true"], {})],
-)
-def test_without_a_check_or_a_verdict_file_every_client_is_refused(arguments, environment):
+@pytest.mark.parametrize("arguments", [[], ["/tmp/openvpn_up_1.tmp"]])
+@pytest.mark.parametrize("environment", [{"auth_control_file": "x"}, {"script_type": "client-crresponse"}, {}])
+def test_without_a_check_every_client_is_refused(arguments, environment):
     done = subprocess.run([SCRIPTS / "check-password", *arguments], env=environment, capture_output=True, text=True)
     assert done.returncode == 1
     assert "every client is refused" in done.stderr
+
+
+@pytest.mark.parametrize("status", [0, 1])
+def test_a_password_check_decides_by_itself_where_openvpn_cannot_defer(status):
+    command = [SCRIPTS / "check-password", "/bin/sh", "-c", f"exit {status}"]
+    done = subprocess.run(command, env={}, capture_output=True, text=True)
+    assert done.returncode == status
+    assert "OpenVPN serves nobody while it waits for /bin/sh" in done.stderr
