@@ -38,15 +38,23 @@ class Identity(NamedTuple):
 
 
 def issue(
-    name: str, by: Identity | None = None, days: int = VALID, key: ec.EllipticCurvePrivateKey | None = None
+    name: str,
+    by: Identity | None = None,
+    days: int = VALID,
+    key: ec.EllipticCurvePrivateKey | None = None,
+    *,
+    serial: int | None = None,
+    extension: x509.ExtensionType | None = None,
 ) -> Identity:
     """Return a certificate, which is an authority's if its name ends with CA. Without `by` it signs itself."""
     key = key or ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name.from_rfc4514_string(f"CN={name}")
     issuer, signer = (by.certificate.subject, by.key) if by else (subject, key)
     builder = x509.CertificateBuilder(
-        issuer, subject, key.public_key(), x509.random_serial_number(), day(-9), day(days)
+        issuer, subject, key.public_key(), serial or x509.random_serial_number(), day(-9), day(days)
     )
+    if extension is not None:
+        builder = builder.add_extension(extension, False)
     builder = builder.add_extension(x509.BasicConstraints(name.endswith("CA"), None), True)
     builder = builder.add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), False)
     builder = builder.add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()), False)

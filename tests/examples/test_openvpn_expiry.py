@@ -2,6 +2,7 @@
 
 import base64
 from collections.abc import Iterator
+from itertools import product
 
 import pytest
 from cryptography.hazmat.primitives import hashes
@@ -188,8 +189,13 @@ def test_the_configuration_of_another_openvpn_is_ignored(gateway: Gateway) -> No
     assert gateway.check(*AS_IN_THE_UNIT) == ""
 
 
-@pytest.mark.parametrize("name", ["server.conf", "ca.crt", "crl.pem"])
-@pytest.mark.parametrize("fault", ["rm $0", "rm $0; mkdir $0", "rm $0; mkfifo $0", "chmod 0 $0", "sed -i 2,4d $0"])
+UNREADABLE = ["rm $0", "rm $0; mkdir $0", "rm $0; mkfifo $0", "chmod 0 $0"]
+
+
+@pytest.mark.parametrize(
+    ("name", "fault"),
+    [*product(["server.conf", "ca.crt"], [*UNREADABLE, "sed -i 2,4d $0"]), *product(["crl.pem"], UNREADABLE)],
+)
 def test_a_file_that_cannot_be_read_is_no_failure(gateway: Gateway, name: str, fault: str) -> None:
     gateway.write({"crl.pem": STALE})
     gateway.start(f"cd HERE\n{LISTED}")

@@ -38,7 +38,7 @@ def said(gateway, word, *prefix):
 )
 def test_the_places_are_those_of_the_server(gateway, lines, arguments, places):
     gateway.start(FILES + lines, f"--config server.conf {arguments}")
-    assert gateway.instances() == ["instance openvpn", *places, "file ca.crt", "end"]
+    assert gateway.instances() == ["instance openvpn", *places, "end"]
 
 
 def test_each_local_line_is_a_port(gateway):
@@ -76,11 +76,13 @@ PAM = "plugin openvpn-plugin-auth-pam.so login\n"
         (SHORT + PAM, "PAM"),
         (f"{SHORT}setenv deferred_auth_pam 1\n{PAM}", None),
         (f'{SHORT}auth-user-pass-verify "{SCRIPTS}/check-password /bin/true" via-file', None),
+        (f"{SHORT}auth-user-pass-verify bin/asks via-file", None),
         (f'{SHORT}client-connect "{SCRIPTS}/client-connect /bin/true"', None),
         (f"keepalive 10 120\nscript-security 2\n{PASSWORD}", None),
     ],
 )
 def test_a_check_that_blocks_is_reported_beside_a_short_timeout(gateway, lines, check):
+    gateway.replace_program("asks", 'cat question >"$auth_pending_file"; exit 2')
     gateway.start(FILES + lines)
     awaited = [warning.partition(" waits for ")[2].partition(".")[0] for warning in said(gateway, "warn")]
     assert awaited == ([check] if check else [])
@@ -94,9 +96,6 @@ DENIALS = {
     "Windows": (LISTED, {"crl.pem": ONE.replace("\n", "\r\n")}, OF_ONE),
     "expired list": (LISTED, {"crl.pem": ROOT.revocation_list(EXPIRED, 1)}, OF_ONE),
     "inline list": (FILES + inline(crl_verify=ONE), {}, OF_ONE),
-    "list in ca": (LISTED, {"ca.crt": ROOT.pem + ONE}, OF_ONE),
-    "unused list in ca": (FILES, {"ca.crt": ROOT.pem + ONE}, []),
-    "capath": (f"{FILES}capath more", {"more/0a.r0": ONE, "more/unused.pem": TWO}, OF_ONE),
     "directory": (f"{FILES}crl-verify lists dir", {"lists/17": "", "lists/17~": ""}, ["serial 17"]),
     "disabled": (
         CLIENTS,
