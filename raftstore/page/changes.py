@@ -187,16 +187,16 @@ async def _update(cluster: Cluster, order: Order, note: Progress) -> Result:
         wanted["expires_ms"] = in_ms(change.expires_at)
     if change.access is not None:
         wanted["allow"] = list(change.access.applied_to(()))
-        message = f"{message} {_about_list(order.name, wanted['allow'])}"
+        message = f"{message} {_about_list(wanted['allow'])}"
     unchanged = Unchanged(order.name, order.seen, **wanted)
     await apply_change(cluster, order.name, change, precondition=unchanged, progress=note)
     return Result("done", message, expires_ms=in_ms(change.expires_at), saved=wanted)
 
 
-def _about_list(name: str, allow: Sequence[str]) -> str:
+def _about_list(allow: Sequence[str]) -> str:
     if allow:
         return f"Its allowed destinations are now {', '.join(allow)}."
-    return f"{name} is no longer restricted, so it reaches everything that the VPN offers."
+    return "It is no longer restricted, so it reaches everything that the VPN offers."
 
 
 async def _draft_key(cluster: Cluster, order: Order, _note: Progress) -> Result:

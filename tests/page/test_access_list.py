@@ -33,7 +33,7 @@ def test_a_list_lasts_until_its_field_is_cleared(gateways, managed, page):
     finish(page, "#save")
     assert "Lift the restriction of alice?" in page.text("#confirm") and alice(gateways).allow == LIST
     finish(page, "#confirmed")
-    assert "alice is no longer restricted" in page.text("#outcome") and alice(gateways).allow == ()
+    assert "It is no longer restricted" in page.text("#outcome") and alice(gateways).allow == ()
 
 
 def test_a_new_list_is_announced(gateways, managed, page):
