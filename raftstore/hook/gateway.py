@@ -254,7 +254,7 @@ class Hook:
 
     def _note_bound(self, session: Session) -> None:
         self._clients.note_bound(session)
-        self._watch.note_bound(session)
+        self._watch.expect_connection(session)
 
     async def _release(self, session_id: str, current: Session | None) -> None:
         """Call `release`. The current session may name another gateway's connection, which means nothing here."""
@@ -333,6 +333,7 @@ class Hook:
                     await self._is_reset.wait()
                     if node.owns(session_id, session.epoch):
                         self._clients.unacquired.discard(session_id)
+                        self._watch.expect_connection(session)  # It may have waited for longer than a login is kept.
                         await self._program.call("acquire", session.as_dict())
             except HookError as problem:
                 log.warning("%s cannot serve session %s, because %s", node.node_id, session_id, problem)

@@ -156,8 +156,8 @@ class VpnWatch:
         if self._has_list:
             self._arrived_s[session_id] = self._now_s()
 
-    def note_bound(self, session: Session) -> None:
-        """Expect a connection for this binding."""
+    def expect_connection(self, session: Session) -> None:
+        """Record that the VPN may admit a client for this binding."""
         if self._has_list and session.binding is not None:
             self._logins.note(Login(session.session_id, session.binding.transport_id))
 

@@ -64,6 +64,25 @@ async def test_a_client_without_a_session_is_released_and_named_for_a_while(vpn,
     await until(lambda: not warnings(vpn))
 
 
+async def test_only_a_connection_without_a_login_is_passed_to_unasked(tmp_path):
+    """That of alice is new too, but `acquire` has let it in, long after her session was bound."""
+    async with gateways(tmp_path, 1, script=LISTING_SCRIPT.replace("words: list", "words: list unasked")) as (vpn,):
+        await log_in(vpn)
+        await more_lists(vpn)
+        await vpn.hook._acquire(await vpn.node.get("alice"))
+        vpn.lists("up 2 alice", "up 3 bob")
+        await until(lambda: vpn.inputs("unasked"))
+        await more_lists(vpn)
+        assert vpn.inputs("unasked") == [{"connections": ["3"]}]
+
+
+async def test_a_renamed_client_is_reported_as_that(vpn):
+    with vpn.when("list-fails"):
+        await vpn.node.attach("carol", binding=LAPTOP, create=True)
+        vpn.lists("up 1 alice", f"up 2.{LAPTOP.transport_id} carol.smith")
+    await until(lambda: "has renamed 'carol' after its login, and has served 'carol.smith'" in warnings(vpn))
+
+
 async def test_a_failed_release_is_retried_and_closes_no_gate(vpn):
     with vpn.when("release-fails"):
         vpn.lists("up 1 alice", "up 2 bob")
