@@ -2,7 +2,8 @@
 
 The VPN's clients are the peers of the machine's `Kernel`, so `Kernels` checks that no two VPNs serve the same client.
 The check `hook_calls` fails if a `release` gets the session with another owner's binding. The simulated scripts admit
-no client without a session, so it also fails if the comparison with the VPN's list releases one as such.
+no client without a session, so it also fails if the comparison with the VPN's list releases one as such, or if the
+node calls `unasked`.
 
 One assumption is not checked: the programs exit with the process that started them, as they do under systemd.
 """
@@ -35,7 +36,7 @@ class SimProgram(program.HookProgram):
     """A program that lists its VPN's connections."""
 
     def declares(self, word: str) -> bool:
-        return word == "list"
+        return word in ("list", "unasked")
 
 
 class SimHook(Hook):
@@ -67,6 +68,10 @@ class SimHook(Hook):
     def _start_program(self, what: str, session: dict[str, Any], stdout: IO[bytes] | None) -> HookProcess:
         if stdout is not None:
             return HookProcess(asyncio.get_running_loop().create_task(self._list(stdout)))
+        if what == "unasked":
+            self._violation(
+                "hook_calls", f"{self.node.node_id} blamed {session['connections']}, although all have asked"
+            )
         if what == "release":
             self._judge_release(session)
         session_id = session.get("session_id")
@@ -83,7 +88,7 @@ class SimHook(Hook):
             self._violation("hook_calls", f"{release} came only after two lists had shown it without a session")
 
     async def _list(self, stdout: IO[bytes]) -> int:
-        lines = [*(f"up {self.kernel.arrivals[name]} {name}" for name in self.kernel.peers), "end"]
+        lines = [*(f"up {name}@{self.kernel.arrivals[name]} {name}" for name in self.kernel.peers), "end"]
         await asyncio.sleep(QUICK_S)  # The list is out of date when it arrives.
         stdout.write("\n".join(lines).encode())
         return 0
@@ -108,6 +113,8 @@ class SimHook(Hook):
         if what == "reset":
             self.attempts.clear()
             self.kernel.peers.clear()
+            return
+        if what == "unasked":
             return
         assert session_id is not None
         if what == "acquire":

@@ -10,6 +10,7 @@ from raftstore.errors import OutcomeUnknown, Unavailable
 from raftstore.gateway.deadline import GateDeadline
 from raftstore.hook.clients import VpnClients
 from raftstore.hook.gateway import Hook
+from raftstore.hook.logins import Logins
 from raftstore.node import node
 from raftstore.node.gateway_api import GatewayApi
 from raftstore.node.moves.attach import Attachment
@@ -187,6 +188,11 @@ SERVICE_MUTANTS: dict[str, Defect] = {
         "A hook's `release` gets the current session, even if another gateway has bound it.",
         "hook_calls",
         edit(Hook._release, "_as_served_by(self.node.node_id, served, current)", "current"),
+    ),
+    "logins-are-not-recorded": Defect(
+        "A hook is told that its VPN admits clients without asking, although they have asked.",
+        "hook_calls",
+        attribute(Logins, "note", lambda _: lambda self, login: None),
     ),
     "hook-keeps-lost-clients": Defect(
         "A hook does not release the sessions that its node has lost.",
