@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
+from raftstore.audit.lines import Line
 from raftstore.audit.search import concerns
 from raftstore.ownership.events import Kind
 from raftstore.page.history import Event, address_in, is_takeover
@@ -108,8 +109,8 @@ class TrailCache:
     """The latest audit events. Each has the extra fields `previous_owner` and `source`, which may be None."""
 
     def __init__(self) -> None:
-        self.events: deque[Event] = deque(maxlen=EVENTS_MAX)
-        self.of_address: deque[Event] = deque(maxlen=EVENTS_MAX)  # The clients that follow a move would push these out.
+        self.events: deque[Line] = deque(maxlen=EVENTS_MAX)
+        self.of_address: deque[Line] = deque(maxlen=EVENTS_MAX)  # The clients that follow a move would push these out.
         self._owners: dict[str, tuple[str, int]] = {}  # with the epoch; least recently recorded first
         self.restored_ms = 0  # Nothing is known about the owners before a restore.
         self._has_forgotten = False
