@@ -9,7 +9,12 @@ from tests.wireguard.documented import ROOT
 
 CONTAINERFILE = (ROOT / "deploy/Containerfile").read_text()
 NAME = re.search("ARG BASE=(.*)", CONTAINERFILE)[1]
-LIBRARIES = "libpython3-stdlib"  # It depends on what a Python that was built on this Debian needs, and has no program.
+RELEASE = NAME.rpartition("-")[2]  # of Debian
+LIBRARIES = "libpython3-stdlib"  # It depends on what a Python that was built on Debian needs, and has no program.
+FIND_MIRROR = """
+    here=$(. /etc/os-release && echo "$VERSION_CODENAME")
+    mirror=$(apt-get indextargets --format '$(REPO_URI)' "Origin: Debian" "Codename: $here" | grep -m 1 ^http)
+"""
 # An option of `import`. The entry point must not get the base's command as its argument.
 SETTINGS = """--change 'CMD ["python3"]'"""
 

@@ -23,10 +23,6 @@ from tests.wireguard.rig import sh
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "raftstore")
 CGROUPS = Path("/sys/fs/cgroup")
 CHECKOUT = "/run/checkout"  # as the machines see it
-FIND_MIRROR = """
-    release=$(. /etc/os-release && echo "$VERSION_CODENAME")
-    mirror=$(apt-get indextargets --format '$(REPO_URI)' "Origin: Debian" "Codename: $release" | grep -m 1 ^http)
-"""
 # These run on Debian 12 too. Debian 13's runc does not, so that is the machine's own.
 FETCH_ENGINE = """
     mmdebstrap --variant=extract --include=docker.io,docker-cli,docker-compose,docker-buildx trixie root "$mirror"
@@ -87,14 +83,15 @@ def cached(name, script):
         CACHE.mkdir(parents=True, exist_ok=True)
         work = f"work=$(mktemp -d -p {shlex.quote(str(CACHE))}); trap 'rm -rf --one-file-system \"$work\"' EXIT"
         keep = f"mv -T made ../{path.name}"
-        succeeded(bash("\n".join([work, 'cd "$work"', FIND_MIRROR, script, keep]), ["unshare", "--mount"]))
+        succeeded(bash("\n".join([work, 'cd "$work"', base_image.FIND_MIRROR, script, keep]), ["unshare", "--mount"]))
     return path
 
 
 def make_base(directory):
     """Return a tar file that stands in for Python's image, with the packages and the wheels for the build."""
     lists = re.findall(r"--no-install-recommends[\s\\]+([^\\\n]+)", base_image.CONTAINERFILE)
-    without_wheels = cached("docker-base", f"libraries={base_image.LIBRARIES} packages='{' '.join(lists)}'{MAKE_BASE}")
+    variables = f"release={base_image.RELEASE} libraries={base_image.LIBRARIES} packages='{' '.join(lists)}'"
+    without_wheels = cached("docker-base", variables + MAKE_BASE)
     script = f"""
         {shlex.quote(sys.executable)} -m pip wheel --quiet --wheel-dir {directory}/wheels . hatchling
         cd {directory}; rm wheels/raftstore-*

@@ -39,10 +39,8 @@ tmp_dir = "/var/lib/containers/tmp"
 network_config_dir = "{directory}/networks"
 """
 MAKE_DEBIAN = """
-    release=$(. /etc/os-release && echo "$VERSION_CODENAME")
     base=${XDG_CACHE_HOME:-$HOME/.cache}/raftstore/base-$release-$packages.tar
     if [ ! -e "$base" ]; then
-        mirror=$(apt-get indextargets --format '$(REPO_URI)' "Origin: Debian" "Codename: $release" | grep -m 1 ^http)
         mkdir -p "$(dirname "$base")"
         mmdebstrap --variant=minbase --dpkgopt=force-unsafe-io --include="$packages" "$release" "$base.$$.tar" "$mirror"
         mv "$base.$$.tar" "$base"
@@ -155,7 +153,8 @@ class Builder:
         self._wheels = directory / "wheels"
         self._within = ["unshare", "--mount", "env", *own_podman(directory / "podman")]
         archive = directory / "base.tar"
-        self.type(f"packages={base_image.LIBRARIES} archive={archive}{MAKE_DEBIAN}")
+        variables = f"release={base_image.RELEASE} packages={base_image.LIBRARIES} archive={archive}"
+        self.type(variables + base_image.FIND_MIRROR + MAKE_DEBIAN)
         base_image.add_python(archive)
         self.type(f"podman import --quiet {base_image.SETTINGS} {archive} localhost/base; rm {archive}")
 

@@ -273,6 +273,22 @@ def replace_a_key_and_restore_a_backup(site):
     client_downloads(site, "phone.conf")
 
 
+def test_a_gateway_restores_its_nat_beside_the_named_set_of_a_current_host(site):
+    """The image's `nft` plays that of the host, because the machine's own may be too old to describe a set."""
+    site.type("vpn-1", "rm -r gw\n" + INIT.replace("10.0.0.128/26", "10.8.0.0/24 --masquerade"))
+    set_up(site)
+    nft = "podman run --rm --privileged --network host --user 0 --entrypoint nft localhost/raftstore"
+    version = re.search(r"v([\d.]+)", site.type("vpn-1", f"{nft} --version"))[1]
+    assert tuple(map(int, version.split("."))) >= (1, 1, 2)
+    for name in ("vpn-1", "vpn-2"):
+        assert "masquerade" in site.type(name, "nft list ruleset"), "the machine's own `nft` reads what the image loads"
+        site.type(name, f"{nft} 'flush ruleset; table inet host {{ set banned {{ type ipv4_addr; }}; }}'")
+    for name in ("vpn-1", "vpn-2"):
+        site.repeat(name, f"{nft} list ruleset | grep masquerade")
+    wait_until_healthy(site)
+    client_downloads(site, "gw/laptop.conf")
+
+
 def test_a_server_moves_into_containers_after_a_wrong_start_and_out_again(site):
     create_containers(site)
     start_over(site)
