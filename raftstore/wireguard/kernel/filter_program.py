@@ -176,6 +176,9 @@ class FilterProgram:
 
     def _find_source(self, version: int, sources: Mapping[Source, int]) -> Iterator[str]:
         """Put the number of the source's reach into r8."""
+        if [source.length for source in sources] == [0]:
+            yield f"mov r8 {min(sources.values())}"
+            return
         entries = {_WORD.pack(source.length) + source.packed: _WORD.pack(number) for source, number in sources.items()}
         numbers = self._keep(bpf.Map.of_keys(entries))
         for length in sorted({source.length for source in sources}, reverse=True):
