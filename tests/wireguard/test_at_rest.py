@@ -105,6 +105,15 @@ def test_what_the_kernel_reports_is_restored_without_a_sweep_and_then_the_gatewa
     bench.settle()
 
 
+@pytest.mark.parametrize("name", ["raftstore-wg0", "raftstore_access-wg0"])
+def test_an_unwanted_table_from_a_saved_ruleset_is_removed_without_a_sweep(bench, name):
+    bench.start()
+    bench.gateway.sh(f"nft add table inet {name}")
+    bench.round()
+    assert bench.gateway.sh("nft list tables") == ""
+    bench.settle()
+
+
 def test_a_tcx_program_before_the_gate_is_noticed_although_the_kernel_reports_nothing(bench):
     host = bench.gateway.host
     bench.start()

@@ -113,8 +113,13 @@ def test_no_move_lifts_a_restriction(tmp_path, mode):
         wait_for_all()
         check()
 
+        saved = {gateway: gateway.sh("nft list ruleset") for gateway in net.gateways}
         for gateway in net.gateways:
             gateway.sh("nft flush ruleset")
+        check()
+
+        for gateway, ruleset in saved.items():
+            gateway.host.run("nft", "-f", "-", text=f"flush ruleset\n{ruleset}")
         check()
 
         run(net, "wireguard", "set", NAME, "--unrestricted")

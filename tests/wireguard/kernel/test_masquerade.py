@@ -1,6 +1,7 @@
 """`masquerade = true` rewrites the source of clients' packets, in a dedicated table."""
 
 from dataclasses import replace
+from ipaddress import ip_address
 
 import pytest
 
@@ -82,6 +83,19 @@ def test_the_floating_table_is_not_rewritten_repeatedly(lone, address):
     with_handles = lone.first.sh("nft --handle list ruleset")
     restore(lone.first, mode="floating", address=address)
     assert lone.first.sh("nft --handle list ruleset") == with_handles
+
+
+@pytest.mark.parametrize("keys", [{}, {"mode": "floating"}, {"mode": "floating", "address": SHARED[1]}])
+def test_a_saved_table_loads_even_before_its_devices_exist(lone, monkeypatch, keys):
+    gateway = lone.first
+    hosts = list(map(ip_address, (*OWN["inner"], *OWN["outer"])))
+    monkeypatch.setattr(masquerade, "site_addresses", lambda _: hosts)
+    settings = replace(gateway.settings, masquerade=True, **keys)
+    gateway.host.inside(lambda: restore_masquerade(settings, hosts, hosts))
+    saved = gateway.sh("nft list ruleset")
+    for host in (gateway.host, lone.net.inside):
+        host.run("nft", "-f", "-", text=f"flush ruleset\n{saved}")
+        assert sh(host, "nft list ruleset") == saved
 
 
 def test_nft_is_needed_only_for_masquerade(lone, monkeypatch):
