@@ -152,6 +152,22 @@ async def test_a_disabled_client_stays_out_after_the_denying_gateway_is_lost():
         assert "vpn-1 denies it" in site.server_log("vpn-2")
 
 
+async def test_a_denial_reaches_an_instance_that_its_gateway_no_longer_runs():
+    async with with_denials(OpenVpnGateways(UDP, TCP, more=DENYING)) as site:
+
+        async def is_tcp_known():
+            return b"openvpn.tcp" in (await site.clients["vpn-2"].read_table()).entries.get("denials/vpn-1", b"")
+
+        await until(is_tcp_known, "vpn-1 has published its instances")
+        site.openvpn("vpn-1", TCP).kill()
+        await site.log_in("alice", 2, TCP)
+        (site.directory / "vpn-1.clients/alice").write_text("disable\n")
+        assert await site.wait_detached() == "DENIED"
+        (site.directory / "vpn-1.clients/alice").unlink()
+        await until(lambda: has_no_denials(site), "the denial is lifted")
+        await site.log_in("alice", 3, TCP)
+
+
 async def test_a_crowd_is_not_disturbed_by_a_list_that_is_copied_slowly():
     """One copy is cut off and one is empty, until their gateways warn. One OpenVPN restarts meanwhile."""
     async with with_denials(OpenVpnGateways(UDP, more=DENYING)) as site:

@@ -1,5 +1,6 @@
 """A real OpenVPN stops, hangs, forwards nothing or has no address left. Clients go where they get traffic."""
 
+import asyncio
 import os
 import socket
 import subprocess
@@ -8,8 +9,9 @@ import pytest
 
 from jepsen_like.tunnel.waiting import until
 from raftstore import Unavailable
+from tests.examples.openvpn_denials import DENYING, with_denials
 from tests.examples.openvpn_office import Office
-from tests.examples.openvpn_rig import UDP
+from tests.examples.openvpn_rig import ONCE, UDP
 
 pytestmark = [pytest.mark.real_clock, pytest.mark.timeout(400)]
 
@@ -47,6 +49,28 @@ async def test_a_client_leaves_a_hung_openvpn_for_a_running_one():
         site.start_server("vpn-2", UDP)
         await site.wait_ready("vpn-1", "vpn-2")
         await site.wait_traffic(alice, site.connect("bob", [1]), site.connect("carol", [2]))
+
+
+async def test_an_empty_revocation_list_sends_logins_only_to_a_gateway_with_a_good_one():
+    """First all gateways get the empty file, two seconds apart. Each stays ready, and so would keep a virtual IP."""
+
+    async def are_all_doubtful():
+        statuses = [await site.clients[node_id].status() for node_id in site.hosts]
+        assert all(status["ready"] for status in statuses)
+        return all(status["fitness"] == "doubtful" for status in statuses)
+
+    async with with_denials(Office(more=DENYING)) as site:
+        alice = site.connect("alice", [1], ONCE)
+        await site.wait_traffic(alice)
+        for node_id in site.hosts:
+            (site.directory / f"{node_id}.crl").write_text("")
+            await asyncio.sleep(2)
+        await until(are_all_doubtful, "every gateway has noticed its list")
+        assert "cannot admit any client" in " ".join((await site.show_status()).stdout.split())
+        (site.directory / "vpn-3.crl").write_text(site.revocation_list())
+        await site.wait_unready("vpn-1", "vpn-1.crl has no complete revocation list")
+        await site.wait_traffic(alice)
+        assert await site.owner("alice") == "vpn-1"
 
 
 async def test_a_login_without_an_address_goes_to_the_next_gateway():
