@@ -9,6 +9,12 @@ with this node, and is remembered here until a `release` has succeeded, or the n
 at this node calls `release` in any case. Otherwise the node reports no loss, because it is not acting for the session.
 So `find_lost` looks at each of them after every new lease, before the gate follows that lease.
 
+**Why the release spares a login that has begun since the last list.** No list is recent enough, because a login can
+begin at any moment. So the release for any detach says `spare_logins`: the hook need only stop the connections that are
+up, and the binding's own. Any other login gets in only after an `attach` of its own, which makes this node act for the
+session again. One that commits before the detach makes that fail. The node omits the key while the login of a binding
+that was replaced may still be pending, because that one has had its `attach`.
+
 A session that expires unreleased closes the gate for all clients, unless it is released within the lease. So only a few
 are detached at a time, and their releases follow as soon as another list has shown no login (`watch.py`). A
 session that is not released then is attached again, and so does not expire.

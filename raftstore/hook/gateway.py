@@ -6,6 +6,7 @@ arguments, and with the session as JSON on standard input:
 - `acquire`: the session has arrived from another node, or is staying here after a release. Allow its client's traffic.
   If that fails, the session is offered to each of the other gateways once.
 - `release`: exit with status 0 once no packet of this client can pass, including those of a connection attempt.
+  With `spare_logins`, only the binding's attempt has attached, so the others may go on (`absent.py`).
 - `reset`: do the same for all clients. No session is passed. It also replaces many individual releases when no client
   may stay.
 - `check`, `list` and `routes`, only if the program declares them (`watch.py`, `forwarding.py`).
@@ -253,16 +254,21 @@ class Hook:
             raise
 
     def _note_bound(self, session: Session) -> None:
+        earlier = self._clients.bound.get(session.session_id)
+        if earlier is not None and earlier.binding != session.binding:
+            self._watch.note_replaced(session.session_id)
         self._clients.note_bound(session)
         self._watch.expect_connection(session)
 
-    async def _release(self, session_id: str, current: Session | None) -> None:
+    async def _release(self, session_id: str, current: Session | None, is_detach: bool = False) -> None:
         """Call `release`. The current session may name another gateway's connection, which means nothing here."""
         served = self._clients.bound.get(session_id)
         session = _as_served_by(self.node.node_id, served, current)
         client: dict[str, object] = {"session_id": session_id} if session is None else {**session.as_dict()}
         if connections := self._watch.connections_of(session_id):
             client["connections"] = connections
+        if is_detach and self._watch.has_no_earlier_login(session_id):
+            client["spare_logins"] = True
         try:
             await self._program.call("release", client)
         except HookError, asyncio.CancelledError:  # The node's own timeout may come first.
@@ -284,7 +290,7 @@ class Hook:
                     await self._reset_for_stop()
                 else:
                     async with self._release_turns:
-                        await self._release(session_id, session)
+                        await self._release(session_id, session, self._store.is_being_detached(session_id))
                 self._clients.stop_keeping(session_id)
         except HookError:
             await asyncio.sleep(COMPARE_S)  # The session stays. If `acquire` then fails too, the cycle repeats.
@@ -302,7 +308,7 @@ class Hook:
                     await self._absent.attach_again(session)
                     return
                 try:
-                    await self._release(session_id, session)
+                    await self._release(session_id, session, is_detach=True)
                 except HookError:
                     await self._absent.attach_again(session)
                     raise

@@ -5,7 +5,7 @@ and so does the detach for two connections, which releases first. `absent.py` ha
 without a client. `acquire` runs as for an arrival: under the session's lock, and only while `owns` is true.
 
 **If the list is wrong,** clients are disconnected, and log in again. If it fails, even on all gateways at once, they
-serve as they would without a list, and warn. A login that begins during the `release` of its own name is aborted too.
+serve as they would without a list, and warn. A `release` that finds a connection may also abort a login of that name.
 """
 
 import asyncio
@@ -103,6 +103,7 @@ class VpnWatch:
         self._unsettled = unsettled
         self._settle_absent = settle_absent
         self._arrived_s: dict[str, float] = {}  # when each session arrived whose client has not been listed since
+        self._replaced_s: dict[str, float] = {}  # when a binding was last replaced whose login may still be pending
         self._has_reason = False  # whether the last failed `check` has printed why
         self._check = HealthCheck(fall=CHECK_FALL)
         self._verdicts = HealthCheck(fall=CHECK_FALL)  # only of the failures that prove a fault of the VPN
@@ -161,6 +162,15 @@ class VpnWatch:
         if self._has_list and session.binding is not None:
             self._logins.note(Login(session.session_id, session.binding.transport_id))
 
+    def note_replaced(self, session_id: str) -> None:
+        """Remember that the login of an earlier binding may still be about to get in."""
+        if self._has_list:
+            self._replaced_s[session_id] = self._now_s()
+
+    def has_no_earlier_login(self, session_id: str) -> bool:
+        """Return whether the lists prove that no pending login has attached this session, except its last binding's."""
+        return self._has_list and session_id not in self._replaced_s
+
     def connections_of(self, session_id: str) -> list[str]:
         """Return the connections that the last list has shown for this id, whatever they are called now."""
         return sorted(self._survey.connections.up.get(session_id, ()))
@@ -210,6 +220,7 @@ class VpnWatch:
         self._verdicts.note(cause if is_fault else None)
 
     async def _list(self) -> Connections:
+        begun_s = self._now_s()
         try:
             output = await self._program.query("list")
         except HookError as problem:
@@ -225,6 +236,9 @@ class VpnWatch:
             self._list_is_valid.note(why)
             raise HookError(why) from None
         self._list_is_valid.note(None)
+        self._replaced_s = {
+            name: at_s for name, at_s in self._replaced_s.items() if at_s >= begun_s or name in connections.logging_in
+        }
         return connections
 
     async def _compare(self) -> None:
@@ -286,7 +300,7 @@ class VpnWatch:
             await self._release_absent()
 
     async def _release_absent(self) -> None:
-        """A release would abort a login, so it needs a list that is newer than the detach."""
+        """A hook may ignore `spare_logins`, so a release needs a list that is newer than the detach."""
         if not (names := self._absent.unreleased()) or not self._node.lease_until_ns:
             return
         try:

@@ -283,6 +283,10 @@ class GatewayApi:
         """Return whether a procedure such as `Node.attach` is working on the session here."""
         return self._runtime.session_locks.is_in_use(session_id)
 
+    def is_being_detached(self, session_id: str) -> bool:
+        """Return whether the session is being released for a `detach`, after which it stays with this node."""
+        return session_id in self._runtime.releases.detaching
+
     def version_of(self, session_id: str) -> int | None:
         """Return the `state_version` of a session as far as this node knows, or None if there is none."""
         record = self._runtime.machine.sessions.get(session_id)

@@ -1,12 +1,14 @@
 """A real OpenVPN and its node come to disagree, and the node or the scripts correct that."""
 
+import asyncio
 import re
 import shutil
 
 import pytest
 
 from jepsen_like.tunnel.waiting import until
-from tests.examples.openvpn_rig import SCRIPTS, TCP, UDP, OpenVpnGateways, either_user, is_served
+from raftstore import Binding
+from tests.examples.openvpn_rig import ONCE, SCRIPTS, TCP, UDP, OpenVpnGateways, either_user, is_served
 
 pytestmark = pytest.mark.real_clock
 
@@ -55,6 +57,33 @@ async def test_after_a_crash_of_openvpn_its_sessions_are_detached_and_its_gatewa
         site.start_client(device)  # It tries again if it logs in just as the hook finds the new instance.
         await until(lambda: is_served(device), "the new instance serves alice")
         assert "doubtful" not in (await site.show_status()).stdout
+
+
+@pytest.mark.parametrize("by", ["the node", "a script"])
+async def test_a_login_outlasts_the_release_of_its_session_without_a_client(by):
+    """A release has only three seconds. So its input is kept, and the hook gets it again while a login is pending."""
+    site = OpenVpnGateways(UDP, size=1)
+    site.scripts = shutil.copytree(SCRIPTS, site.directory / "scripts")
+    given, begun, approved = (site.directory / name for name in ("given", "begun", "approved"))
+    keep_input = f'\n[ "$1" != release ] || {{ cat >{given}.new; mv {given}.new {given}; exec <{given}; }}\nbase='
+    write_script(site.scripts / "hook", (SCRIPTS / "hook").read_text().replace("\nbase=", keep_input, 1))
+    write_script(site.scripts / "mine", f"#!/bin/sh\ntouch {begun}; until [ -e {approved} ]; do sleep 0.1; done")
+    site.server = re.sub("(?m)^client-connect (.*)", rf'client-connect "\1 {site.scripts}/mine"', site.server)
+    async with site:
+        api, host = site.clients["vpn-1"], site.hosts["vpn-1"]
+        session = await api.attach("alice", binding=Binding("1", "udp", "192.0.2.7:4000"), create=True)
+        if by == "a script":
+            await api.detach("alice", expected_version=session.state_version)
+        await until(given.exists, "alice is released")
+        await site.wait_detached()
+        device = site.new_device()
+        site.start_client(device, at=[1], more=ONCE)
+        await until(begun.exists, "her login is pending")
+        release = f"OPENVPN_SOCKET={site.directory}/vpn-1.openvpn {SCRIPTS}/hook release <{given}"
+        await asyncio.to_thread(host.run, "sh", "-c", release)
+        assert "CMD 'kill" not in site.server_log("vpn-1")
+        approved.touch()
+        await until(lambda: is_served(device), "alice is served")
 
 
 @either_user

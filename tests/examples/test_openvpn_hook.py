@@ -327,6 +327,31 @@ def test_the_connection_of_the_binding_is_stopped_whatever_it_is_called(machine:
     assert (instance.more_rows, instance.sent_away) == (STRANGERS, [1])
 
 
+NEW_LOGIN = row("alice", 2, since=70, virtual="")
+
+
+def test_a_release_that_spares_logins_leaves_a_new_one_alone(machine: Machine) -> None:
+    instance = machine.openvpn("")
+    instance.more_rows = [NEW_LOGIN]
+    instance.connecting.add("alice")
+    assert machine.failure("release", alice(spare_logins=True)) is None
+    assert (instance.more_rows, instance.connecting, instance.sent_away) == ([NEW_LOGIN], {"alice"}, [])
+    assert machine.failure("release", alice(value={"other": 1, "spare_logins": True})) is None
+    assert not instance.more_rows
+
+
+@pytest.mark.parametrize(
+    "connection",
+    [row("alice", 1), row("alice", 1, since=60, real="198.51.100.1:1", virtual=""), row("UNDEF", 1, since=60)],
+    ids=["up", "attached and roamed", "unnamed"],
+)
+def test_a_release_that_spares_logins_stops_every_other_connection(machine: Machine, connection: str) -> None:
+    instance = machine.openvpn("")
+    instance.more_rows = [connection, NEW_LOGIN]
+    assert machine.failure("release", alice(spare_logins=True)) is None
+    assert connection not in instance.more_rows
+
+
 def test_an_unnamed_connection_that_was_listed_under_the_id_is_stopped(machine: Machine) -> None:
     instance = machine.openvpn("")
     instance.more_rows = [row("alice", 1, since=40)]
@@ -346,8 +371,11 @@ def test_a_release_fails_until_the_unnamed_connection_has_ended(machine: Machine
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-@pytest.mark.parametrize(("action", "count"), [("release", 1), ("release", 2), ("reset", 2)])
-def test_no_fault_lets_the_hook_succeed_while_the_client_is_left(machine: Machine, action, count, fault) -> None:
+@pytest.mark.parametrize(
+    ("action", "count", "more"),
+    [("release", 1, {}), ("release", 2, {}), ("release", 1, {"spare_logins": True}), ("reset", 2, {})],
+)
+def test_no_fault_lets_the_hook_succeed_while_the_client_is_left(machine: Machine, action, count, more, fault) -> None:
     instance = machine.openvpn("")
     connections = [row("UNDEF", 1, since=60), row("alice", 2, real="192.0.2.7:1", virtual="")]
 
@@ -355,7 +383,7 @@ def test_no_fault_lets_the_hook_succeed_while_the_client_is_left(machine: Machin
         for path in machine.directory.glob("openvpn.sock@*"):
             path.unlink()
         instance.more_rows = connections[:count]
-        return f"{alice()}\n"
+        return f"{alice(**more)}\n"
 
     for step, done in with_each_fault(fault, [HOOK, action], machine.environment, prepare):
         if done.returncode == 0:

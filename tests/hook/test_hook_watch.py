@@ -108,6 +108,47 @@ async def test_a_session_without_a_client_is_released_within_seconds_of_its_deta
     assert (await vpn.node.get("alice")).state is SessionState.RECOVERING and not warnings(vpn)
 
 
+async def test_the_release_of_a_session_without_a_client_spares_new_logins(vpn):
+    await vpn.node.attach("alice", binding=LAPTOP)
+    vpn.lists()
+    [given] = await until(lambda: vpn.inputs("release"))
+    assert list(given.items())[-1] == ("spare_logins", True)
+
+
+async def spares_logins_at_detach(vpn):
+    await vpn.node.detach("alice", expected_version=(await vpn.node.get("alice")).state_version)
+    return "spare_logins" in vpn.inputs("release")[-1]
+
+
+async def test_a_detach_spares_new_logins_but_an_end_does_not(vpn):
+    assert await spares_logins_at_detach(vpn)
+    await end(vpn.node, "alice")
+    assert "spare_logins" not in vpn.inputs("release")[-1]
+
+
+@pytest.mark.parametrize("earlier", ["is pending", "is unseen", "has ended"])
+async def test_a_detach_spares_no_login_while_one_of_an_earlier_binding_may_get_in(vpn, earlier):
+    vpn.lists(
+        "up 2 alice", *([] if earlier == "has ended" else ["login 1 alice"]), last="end" * (earlier != "is unseen")
+    )
+    await more_lists(vpn, 1)
+    await vpn.node.attach("alice", binding=LAPTOP)
+    await more_lists(vpn, 2)
+    assert await spares_logins_at_detach(vpn) is (earlier == "has ended")
+
+
+async def test_a_list_from_before_a_second_login_does_not_rule_out_the_first(vpn):
+    with vpn.when("list-waits"):
+        await until(lambda: vpn.calls("begin").count("list") > vpn.calls().count("list"))
+        await vpn.node.attach("alice", binding=LAPTOP)
+        survey = vpn.hook._watch._survey
+        no_more_lists = asyncio.create_task(vpn.hook._program.query_lock.acquire())
+    await no_more_lists
+    await until(lambda: vpn.hook._watch._survey is not survey)
+    assert not await spares_logins_at_detach(vpn)
+    vpn.hook._program.query_lock.release()
+
+
 @pytest.mark.parametrize("line", ["login 2 alice", "up 1 alice"])
 async def test_a_client_that_is_listed_again_after_the_detach_is_not_released(vpn, monkeypatch, line):
     detach = vpn.hook._absent.detach
@@ -260,10 +301,10 @@ async def test_a_client_that_returns_gets_no_release_after_its_attach(vpn):
 async def test_one_departed_client_that_cannot_be_released_holds_up_no_other(vpn, monkeypatch):
     release = vpn.hook._release
 
-    async def fail_for_alice(session_id, session):
+    async def fail_for_alice(session_id, session, **options):
         if session_id == "alice":
             raise program.HookError("made up")
-        await release(session_id, session)
+        await release(session_id, session, **options)
 
     monkeypatch.setattr(vpn.hook, "_release", fail_for_alice)
     with vpn.when("list-fails"):
@@ -277,11 +318,11 @@ async def test_a_crowd_that_has_left_is_released_a_few_at_a_time(vpn, monkeypatc
     names, waiting, running = [f"client-{number}" for number in range(7)], [], asyncio.Lock()
     release = vpn.hook._release
 
-    async def count_and_release(*arguments):
+    async def count_and_release(*arguments, **options):
         waiting.append(len(vpn.hook._absent.unreleased()))
         assert not running.locked(), "a move would wait behind several releases"
         async with running:
-            await release(*arguments)
+            await release(*arguments, **options)
 
     monkeypatch.setattr(vpn.hook, "_release", count_and_release)
     for name in names:
