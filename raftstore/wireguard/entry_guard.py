@@ -84,6 +84,7 @@ class EntryGuard:
         self._refusals: dict[Peer, str] = {}  # from a batch of checks, until `check` takes them
         self._lock = asyncio.Lock()
         self._machine: Topology | None = None
+        self._reach: Table = {}  # the entries that say what all clients may reach
         self._judged: tuple[object, ...] = ()  # the inputs that the next four were computed from
         self._clients: dict[str, Prefixes] = {}
         self._surroundings = Surroundings(settings, Topology(), {}, {})
@@ -198,12 +199,12 @@ class EntryGuard:
             return self._node.cluster_map()
         return None
 
-    def _stored_reach(self) -> Table | None:
-        """Return None for a node that is not running, because cluster.conf alone may allow more than the cluster."""
+    def _stored_reach(self) -> Table:
+        """Keep the last values once the node has stopped, because cluster.conf alone may allow more."""
         with contextlib.suppress(Unavailable):
             entries = self._node.table().entries
-            return {key: entries[key] for key in REACH_KEYS if key in entries}
-        return None
+            self._reach = {key: entries[key] for key in REACH_KEYS if key in entries}
+        return self._reach
 
     async def _read_machine(self) -> None:
         with self._trying("read its routes"):
@@ -211,9 +212,7 @@ class EntryGuard:
             if machine != self._machine:  # Keeping the same object makes the comparison in `follow` cheap.
                 self._machine = machine
 
-    def _judge(
-        self, read: Topology | None, named: Mapping[Address, str], table: Table | None, reach: Table | None
-    ) -> None:
+    def _judge(self, read: Topology | None, named: Mapping[Address, str], table: Table | None, reach: Table) -> None:
         """Decide which clients' addresses and networks are safe to route.
 
         If the machine's state has never been read, only the nodes are known, and no route is safe to add.
@@ -225,7 +224,7 @@ class EntryGuard:
         sites = {a.network_address: c.networks for c in self._clients.values() if c.networks for a in c.addresses}
         # Without the table, any next hop may be a site, unless it leads to a node or to the Internet.
         self._surroundings = Surroundings(self._settings, machine, named, machine.routers if table is None else sites)
-        if table is not None and reach is not None:
+        if table is not None:
             allowed = allowed_destinations(self._settings, reach, self._clients.values(), self._surroundings)
             if allowed != self._destinations:  # Keeping the same object makes the comparison in `follow` cheap.
                 self._destinations = allowed

@@ -1,6 +1,7 @@
 """The last release lifts none of the restrictions that it does not know, and its exports keep their access lists."""
 
 import json
+import shutil
 
 import pytest
 
@@ -56,6 +57,20 @@ def test_its_commands_keep_an_exclusion(cluster, last_release):
     wireguard(cluster, last_release, "disable", "guest")
     assert attempt(cluster, last_release, "enable", "guest").returncode == 1
     assert lists(cluster) == {"guest": GUEST, "other": []}
+
+
+def test_it_does_not_restore_a_backup_with_an_exclusion(cluster, last_release):
+    wireguard(cluster, PRESENT, "add", "guest", "--allow", ",".join(GUEST))
+    cluster.run(PRESENT, "snapshot", "save", "saved.snap")
+    cluster.stop("vpn-1")
+    shutil.rmtree(cluster.directory / "data")
+    restore = ("snapshot", "restore", "--keep-sessions", "saved.snap", "--node", "vpn-1")
+    refused = last_release.raftstore(*restore, cwd=cluster.directory)
+    assert refused.returncode != 0 and f"level {LEVEL_MAX}" in refused.stderr
+    cluster.run(PRESENT, *restore)
+    cluster.start(PRESENT, "vpn-1")
+    cluster.wait_ready("vpn-1")
+    assert lists(cluster) == {"guest": GUEST}
 
 
 def test_its_commands_keep_narrowed_networks(cluster, last_release):

@@ -131,7 +131,8 @@ def test_a_stopped_gateway_keeps_enforcing_networks(net):
 def test_narrowed_networks_hold_at_a_gateway_that_was_down_meanwhile(net):
     net.start(**KEYS | {"networks": [*SERVERS.values(), *UNLISTED.values()]}, mode="floating")
     _, standby = net.holder_and_standby()
-    own = connect(net, command(net, "add", "contractor"))
+    text = command(net, "add", "contractor")
+    own = connect(net, re.sub("AllowedIPs = .*", "AllowedIPs = " + ", ".join(SERVERS.values()), text))
     assert reached(net, own) == list(UNLISTED.values())
     net.nodes.kill(standby)
     command(net, "client-settings", "--network", LISTED)
