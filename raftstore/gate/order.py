@@ -90,7 +90,7 @@ class Displacements:
     def __init__(self) -> None:
         self._times_ns: dict[tuple[str, str], deque[int]] = {}  # by device and direction
         self._why: str | None = None
-        self._until_ns = 0
+        self._until_ns: dict[tuple[str, str], int] = {}  # the end of the bypass, with the same keys
 
     def note(self, device: str, direction: str, found: str, now_ns: int) -> None:
         """Record that the gate had to move back to the front."""
@@ -98,13 +98,17 @@ class Displacements:
         times_ns.append(now_ns)
         is_frequent = len(times_ns) == DISPLACEMENTS_MAX and now_ns - times_ns[0] < DISPLACEMENT_WINDOW_NS
         if is_frequent or self.why_bypassed(now_ns):
-            self.note_failure(f"{found}, and keeps moving back to the front", now_ns)
+            self.note_failure(device, direction, f"{found}, and keeps moving back to the front", now_ns)
 
-    def note_failure(self, why: str, now_ns: int) -> None:
+    def note_failure(self, device: str, direction: str, why: str, now_ns: int) -> None:
         """Record that the gate cannot get to the front or stay there."""
         self._why = why
-        self._until_ns = now_ns + DISPLACEMENT_WINDOW_NS
+        self._until_ns[device, direction] = now_ns + DISPLACEMENT_WINDOW_NS
+
+    def is_bypassed_at(self, device: str, direction: str, now_ns: int) -> bool:
+        """Return whether the gate currently counts as bypassed in this very place."""
+        return now_ns < self._until_ns.get((device, direction), 0)
 
     def why_bypassed(self, now_ns: int) -> str | None:
         """Return why the gate currently counts as bypassed, or None."""
-        return self._why if now_ns < self._until_ns else None
+        return self._why if now_ns < max(self._until_ns.values(), default=0) else None

@@ -107,6 +107,11 @@ class GatePlacement:
         with self._lock:
             return self._displacements.why_bypassed(SystemClock.now_ns())
 
+    def is_bypassed_at(self, hook: Hook) -> bool:
+        """Return whether the gate currently counts as bypassed in this very place."""
+        with self._lock:
+            return self._displacements.is_bypassed_at(*hook, SystemClock.now_ns())
+
     def forget(self, device: str, handle: str | None) -> None:
         """Stop checking the programs of this device, or those with this handle."""
         with self._lock:
@@ -144,7 +149,7 @@ class GatePlacement:
                 else:
                     self._put_filter_first(place)
         except (CommandError, OSError) as problem:
-            self._displacements.note_failure(f"{found}, and {problem}", SystemClock.now_ns())
+            self._displacements.note_failure(*hook, f"{found}, and {problem}", SystemClock.now_ns())
             return None
         return found
 

@@ -52,6 +52,10 @@ class AccessFilter:
         except CommandError:
             return True
 
+    def is_bypassed(self) -> bool:
+        """Return whether a program that keeps moving to the front could accept packets before the filter."""
+        return self._gate is not None and self._gate.are_rules_bypassed(self._tunnel)
+
     def load(self, lists: Lists, dns: tuple[Address, ...]) -> None:
         """Replace the lists. At any moment, and after a failure, a packet must pass the old lists or the new ones."""
         try:
@@ -67,6 +71,8 @@ class AccessFilter:
     def _attach(self, lists: Lists, dns: tuple[Address, ...]) -> None:
         if self._gate is None:
             raise CommandError("it runs without a gate")
+        if self.is_bypassed():
+            raise CommandError(f"another program runs before the gate on {self._tunnel}")
         self.log = self.log or DropLog()
         numbers: dict[frozenset[tuple[str, ...]], int] = {}
         sources = {source: numbers.setdefault(binding, len(numbers)) for source, binding in _binding_lists(lists)}

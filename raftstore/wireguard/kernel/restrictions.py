@@ -5,7 +5,7 @@
 - **Until its last packet.** A list stays as it was admitted until its peer is gone, whatever the table says by then.
 - **Across a restart.** The previous process's filter stays until the gateway has matched the peers that it found with
   their entries, which it does before it opens the gate. So does the nftables table of 0.11.0.
-- **If the lists are lost** and cannot be loaded again, the restricted peers are removed.
+- **If the lists are lost or bypassed** and cannot be loaded again, the restricted peers are removed.
 
 A failure affects only the restricted clients, so it is a warning, and lowers no rank.
 """
@@ -110,8 +110,10 @@ class Restrictions:
                     self._is_outdated = True
 
     def retry(self) -> list[str]:
-        """Try again what has failed, and return what was changed."""
-        if self._problem and not self.awaits_adoption:
+        """Try again what has failed, notice a bypass, and return what was changed."""
+        if self._loaded is not None and self._loaded.lists and self.filter.is_bypassed():
+            self._loaded = None
+        if (self._problem or self._loaded is None) and not self.awaits_adoption:
             with self._guarding():
                 self._load()
         return self.remove_old_table() if self._old_table_problem else []

@@ -6,6 +6,7 @@ import pytest
 
 from jepsen_like.tunnel.user import SERVER, User, received, udp
 from raftstore.gate import FOR_GOOD, GateError
+from raftstore.gate.order import DISPLACEMENTS_MAX
 from raftstore.system import bpf
 from raftstore.system.programs import CommandError
 from raftstore.testing.network import INSIDE, PORT, SHARED
@@ -191,6 +192,18 @@ def test_a_program_that_accepts_everything_does_not_get_ahead_of_a_list(restrict
     add_program(gateway.host, "wg0")
     assert gateway.host.inside(gateway.gate.is_attached)
     assert restricted.reached() == ONLY_WEB
+
+
+@pytest.mark.parametrize(("device", "is_served"), [("wg0", False), ("outer", True)])
+def test_only_a_bypass_on_the_tunnel_stops_restricted_clients(restricted, device, is_served):
+    gateway = restricted.gateway
+    for _ in range(DISPLACEMENTS_MAX):
+        add_tcx_program(gateway.host, device)
+        assert gateway.host.inside(gateway.gate.is_attached)
+    assert gateway.gate.why_bypassed
+    gateway.restore()
+    assert bool(gateway.peers()) == is_served
+    assert any("cannot restrict clients" in warning for warning in gateway.path.warnings()) != is_served
 
 
 def test_a_removed_filter_is_restored(restricted):
