@@ -34,8 +34,8 @@ CHECKS: dict[str, str] = {
     "gives_up": "A node still acts for a session that it is giving up.",
     "held": "A node believes that it owns a session, and its own replica says otherwise.",
     "hook_calls": (
-        "A hook's `release` gets another gateway's binding, or is due only to its list although the VPN's scripts are "
-        "correct. Or the hook is told that a client has not asked."
+        "A hook's `release` gets another gateway's binding, aborts a login needlessly, or is due only to its list "
+        "although the VPN's scripts are correct. Or the hook is told that a client has not asked."
     ),
     "level": (
         "A leader raises the protocol level while a member is absent or does not support it, or the level does not "

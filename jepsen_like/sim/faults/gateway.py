@@ -206,6 +206,13 @@ class GatewayFaults(MemberFaults):
                     self.world.later(max(0, away_ms) * MS, self._connect, [process.node_id], name, rng)
         return f"up to {RETURNING} clients"
 
+    def _vanishing(self, rng: Random, target: SimMachine) -> str | None:
+        """Some clients leave without a word, and return just when their gateway has noticed that."""
+        for process in self._busiest()[:1]:
+            for name in self._residents_at(process.machine, RETURNING):
+                self._visitors.vanish(process, name, rng)
+        return f"up to {RETURNING} clients"
+
     def _connect(self, node_ids: list[str], name: str, rng: Random) -> None:
         process = self.world.running(rng.choice(node_ids))
         if process is not None:

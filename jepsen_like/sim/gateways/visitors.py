@@ -7,13 +7,14 @@ be served by a gateway.
 import asyncio
 from collections.abc import Coroutine
 from contextlib import suppress
+from functools import partial
 from random import Random
 from typing import Any
 
 from jepsen_like.sim.callers.load import SimLoad
 from jepsen_like.sim.cluster.process import Process, SimMachine
 from jepsen_like.sim.cluster.world import World
-from jepsen_like.sim.gateways.attaches import Attaches
+from jepsen_like.sim.gateways.attaches import Attaches, TrackedCall
 from jepsen_like.sim.machine.hooks import SimHook
 from jepsen_like.sim.machine.virtual_time import MS
 from raftstore.errors import OutcomeUnknown, RaftstoreError, Unavailable
@@ -76,17 +77,30 @@ class Visitors(SimLoad):
             self._begin(process, self._connect(process, process.served, name, rng, timeout_ms))
 
     async def _connect(self, process: Process, hook: SimHook, name: str, rng: Random, timeout_ms: int | None) -> None:
+        call = self._attaches.begin(process.node_id)
+        hook.attempts[call.name] = name  # A release also cancels connection attempts.
         try:
-            attempt = hook.attempts[name] = object()  # A release also cancels connection attempts.
-            await self._attach(process, name, rng, timeout_ms)
+            await self._attach(process, name, call, rng, timeout_ms)
             await asyncio.sleep(rng.choice(HANDSHAKES_S))
-            if hook.attempts.get(name) is attempt:
+            if call.name in hook.attempts:
                 hook.kernel.add(name, name.encode())
         except RaftstoreError as refusal:  # The VPN refuses the client.
             if isinstance(refusal, Unavailable) and refusal.reason is Reason.OVERLOADED:
                 self._prefer_next(name, process.node_id)
         finally:
+            hook.attempts.pop(call.name, None)
             self._connecting.pop(name, None)
+
+    def vanish(self, process: Process, name: str, rng: Random) -> None:
+        """End a resident's connection without a detach. It logs in again just when its session is released."""
+        assert isinstance(process.served, SimHook)
+        del self.residents[name]
+        process.machine.kernel.remove(name)
+        process.served.at_next_release[name] = partial(self.world.later, 0, self._return_to, process, name, rng)
+
+    def _return_to(self, process: Process, name: str, rng: Random) -> None:
+        if process in self.world.serving():
+            self.connect(process, name, rng)
 
     def _prefer_next(self, name: str, full: str) -> None:
         """Move a resident on to the next gateway in its list if its own is full, as real clients do."""
@@ -94,8 +108,9 @@ class Visitors(SimLoad):
         if self.residents.get(name) == full:
             self.residents[name] = node_ids[(node_ids.index(full) + 1) % len(node_ids)]
 
-    async def _attach(self, process: Process, name: str, rng: Random, timeout_ms: int | None) -> None:
-        call = self._attaches.begin(process.node_id)
+    async def _attach(
+        self, process: Process, name: str, call: TrackedCall, rng: Random, timeout_ms: int | None
+    ) -> None:
         binding, nonce = Binding(call.name, "udp", "198.51.100.7:1194"), rng.choice((None, self.world.scheduler.now))
         try:
             node = process.node.asked_by(call.name)

@@ -5,6 +5,9 @@ The check `hook_calls` fails if a `release` gets the session with another owner'
 no client without a session, so it also fails if the comparison with the VPN's list releases one as such, or if the
 node calls `unasked`.
 
+The VPN obeys `spare_logins`, so `Kernels` also checks that the node never says it wrongly. `hook_calls` fails if the
+release of a session without a client aborts a login.
+
 One assumption is not checked: the programs exit with the process that started them, as they do under systemd.
 """
 
@@ -40,7 +43,7 @@ class SimProgram(program.HookProgram):
 
 
 class SimHook(Hook):
-    """The production hook of one process. `attempts` holds the clients that are connecting to its VPN."""
+    """The production hook of one process."""
 
     def __init__(
         self, node: Node, kernel: Kernel, rng: Random, change_s: float, violation: Callable[[str, str], None]
@@ -48,7 +51,9 @@ class SimHook(Hook):
         places = [GatedPlace("tun0")] if kernel.has_gate else []
         super().__init__(node, "hook", places, lambda _name: SimGate(kernel))
         self.kernel = kernel
-        self.attempts: dict[str, object] = {}
+        self.attempts: dict[str, str] = {}  # the clients that are connecting to its VPN, by their transport ids
+        self.at_next_release: dict[str, Callable[[], None]] = {}  # what a client does just when its release begins
+        self._settling: set[str] = set()  # the sessions that are being released because they have no client
         self.is_started = False
         self.queued_at = 0  # when a release last started right after another one for the same client
         self._released_at: dict[str | None, int] = {}
@@ -65,6 +70,13 @@ class SimHook(Hook):
         await super().start()
         self.is_started = True
 
+    async def _settle_absent(self, session_id: str, is_gone: bool) -> None:
+        self._settling.add(session_id)
+        try:
+            await super()._settle_absent(session_id, is_gone)
+        finally:
+            self._settling.discard(session_id)
+
     def _start_program(self, what: str, session: dict[str, Any], stdout: IO[bytes] | None) -> HookProcess:
         if stdout is not None:
             return HookProcess(asyncio.get_running_loop().create_task(self._list(stdout)))
@@ -74,11 +86,12 @@ class SimHook(Hook):
             )
         if what == "release":
             self._judge_release(session)
+            self.at_next_release.pop(session["session_id"], lambda: None)()
         session_id = session.get("session_id")
         now = self.kernel.now()
         if what == "release" and now - self._released_at.get(session_id, 0) < RIGHT_BEHIND_NS:
             self.queued_at = now
-        return HookProcess(asyncio.get_running_loop().create_task(self._run_program(what, session_id)))
+        return HookProcess(asyncio.get_running_loop().create_task(self._run_program(what, session)))
 
     def _judge_release(self, session: dict[str, Any]) -> None:
         release = f"the release of {session['session_id']} at {self.node.node_id}"
@@ -89,40 +102,52 @@ class SimHook(Hook):
 
     async def _list(self, stdout: IO[bytes]) -> int:
         lines = [*(f"up {name}@{self.kernel.arrivals[name]} {name}" for name in self.kernel.peers), "end"]
+        lines[:0] = (f"login {transport_id} {name}" for transport_id, name in self.attempts.items())
         await asyncio.sleep(QUICK_S)  # The list is out of date when it arrives.
         stdout.write("\n".join(lines).encode())
         return 0
 
-    async def _run_program(self, what: str, session_id: str | None) -> int:
+    async def _run_program(self, what: str, session: dict[str, Any]) -> int:
         """Simulate the program and return its exit status. A failing program may or may not have done its work."""
         kernel, rng = self.kernel, self._rng
         chance = rng.random() if self.is_started and kernel.may_fail else 1.0
         if chance >= FAILS + kernel.hangs:
             is_quick = what == "acquire" or (kernel.may_fail and rng.random() < 0.7)
             await asyncio.sleep(QUICK_S if is_quick else self._change_s)
-            self._change(what, session_id)
+            self._change(what, session)
             return 0
         kernel.has_hung = True
         with kernel.trouble():
             await asyncio.sleep(QUICK_S if chance < FAILS else rng.choice(SLOW_S))
             if chance >= FAILS / 2:
-                self._change(what, session_id)
+                self._change(what, session)
             return int(chance < FAILS)
 
-    def _change(self, what: str, session_id: str | None) -> None:
+    def _change(self, what: str, session: dict[str, Any]) -> None:
         if what == "reset":
             self.attempts.clear()
             self.kernel.peers.clear()
             return
         if what == "unasked":
             return
-        assert session_id is not None
+        session_id = session["session_id"]
         if what == "acquire":
             self.kernel.add(session_id, session_id.encode())
         else:
             self._released_at[session_id] = self.kernel.now()
-            self.attempts.pop(session_id, None)
+            self._abort_logins(session_id, session)
             self.kernel.remove(session_id)
+
+    def _abort_logins(self, session_id: str, session: dict[str, Any]) -> None:
+        logins = [transport_id for transport_id, name in self.attempts.items() if name == session_id]
+        binding = session.get("binding") or session.get("last_binding") or {}
+        if session_id not in self.kernel.peers and binding.get("transport_id") not in logins:
+            if session.get("spare_logins"):
+                return
+            if logins and session_id in self._settling:
+                self._violation("hook_calls", f"{self.node.node_id} aborted a login of {session_id}, which had left")
+        for transport_id in logins:
+            del self.attempts[transport_id]
 
 
 class HookProcess:

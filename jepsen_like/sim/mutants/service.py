@@ -11,6 +11,7 @@ from raftstore.gateway.deadline import GateDeadline
 from raftstore.hook.clients import VpnClients
 from raftstore.hook.gateway import Hook
 from raftstore.hook.logins import Logins
+from raftstore.hook.watch import VpnWatch
 from raftstore.node import node
 from raftstore.node.gateway_api import GatewayApi
 from raftstore.node.moves.attach import Attachment
@@ -193,6 +194,11 @@ SERVICE_MUTANTS: dict[str, Defect] = {
         "A hook is told that its VPN admits clients without asking, although they have asked.",
         "hook_calls",
         attribute(Logins, "note", lambda _: lambda self, login: None),
+    ),
+    "absence-aborts-logins": Defect(
+        "The release of a session without a client also stops a login that has begun since the last list.",
+        "hook_calls",
+        attribute(VpnWatch, "has_no_earlier_login", lambda _: lambda self, session_id: False),
     ),
     "hook-keeps-lost-clients": Defect(
         "A hook does not release the sessions that its node has lost.",

@@ -42,6 +42,7 @@ CLIENTS = {20: 50, 200: 40, 400: 10}  # the number of clients in a calm run, and
 SCENES = ("removals", "outage", "drains", "short_for_good")
 SCENES_OF_TABLE = (*SCENES, "haste", "stray")
 SCENES_OF_HOOK = (*SCENES, "late_return", "abandon", "stranded")
+VANISHING = 0.5  # the share of seeds in which the clients that return late have not been detached
 OF_MODE = {  # client-facing faults: scenes in calm runs, and additional faults in the others
     SHARED: (),
     FLOATING: ("silence", "roaming", "blackout", "moves", "late_request", "refused_holder", "refused_for_good"),
@@ -154,6 +155,8 @@ def _with_kind(plan: Plan, mode: str | None) -> Plan:
         scenes = rng.sample(SCENES_OF_HOOK if has_hooks else SCENES_OF_TABLE + OF_MODE[plan.mode], len(SCENES_AT_MS))
         scenes.sort(key=lambda scene: scene not in ("short_for_good", "late_return"))  # They show when sessions expire.
         scenes = [_drain_scene(plan.seed, has_hooks=has_hooks) if scene == "drains" else scene for scene in scenes]
+        if Random(f"scene of returns:{plan.seed}").random() < VANISHING:
+            scenes = ["vanishing" if scene == "late_return" else scene for scene in scenes]
         return calm(plan, rng, scenes, has_hooks=has_hooks)
     if has_hooks:
         return replace(plan, has_hooks=True, change_ms=USUAL_PROGRAM_MS, takeover=rng.choice(("auto", "manual")))
