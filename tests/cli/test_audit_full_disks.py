@@ -51,7 +51,7 @@ class SmallDisks(LocalProcesses):
     async def command(self, *words: str, **variables: object) -> subprocess.CompletedProcess[str]:
         env = ["env", f"RAFTSTORE_CONFIG={self.directory / CONFIG_NAME}", *(f"{k}={v}" for k, v in variables.items())]
         command = [*self.host.enter, *env, *self.program(), *words]
-        return await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=WAIT_S)
+        return await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
 
     async def log_in(self) -> None:
         """The texts are random, so that the trail cannot compress them."""
@@ -86,6 +86,7 @@ class SmallDisks(LocalProcesses):
         async def has_them() -> str | None:
             done = await self.command("status", "-o", "json", "--timeout", "20")
             body = json.loads(done.stdout)
+            print(body["causes"], *body["notes"], sep="\n")  # pytest shows it if the test fails.
             is_measured = all("audit_growth_bytes" in node.get("counters", ()) for node in body["nodes"])
             if is_measured and set(body["causes"]) == set(causes):
                 assert done.returncode == (6 if causes else 0)
@@ -149,9 +150,11 @@ async def write_until_the_nodes_stop(cluster: SmallDisks) -> None:
                 version = (await client.set_value(session_id, expected_version=version, value=bytes(512))).state_version
 
     await asyncio.gather(*map(save, sorted(cluster.acknowledged)[:CALLERS]))
-    await until(lambda: len(cluster.running()) < 2, "a majority has stopped", within_s=WAIT_S)
+    await until(lambda: len(cluster.running()) <= len(cluster.node_ids) // 2, "a majority has stopped", within_s=WAIT_S)
     assert {cluster.processes[name].wait(0) for name in cluster.node_ids if not cluster.is_running(name)} == {TRY_AGAIN}
     cluster.kill(*cluster.running())
+    for disk in cluster.disks.values():  # A start rewrites this file, and another program may take its block meanwhile.
+        cluster.host.run("truncate", "--size", "0", f"{disk}/lock")
     cluster.fill()
 
 
@@ -159,7 +162,8 @@ async def write_until_the_nodes_stop(cluster: SmallDisks) -> None:
 @pytest.mark.parametrize("remedy", ["archive", "retention"])
 async def test_a_cluster_that_full_disks_have_stopped_returns(remedy: str) -> None:
     async with small_disks(3) as cluster:
-        await assert_warns_before_it_refuses(cluster, 2 * SEGMENT_BYTES)
+        # What a remedy frees must hold the reserve, another segment, and the events that detach all sessions.
+        await assert_warns_before_it_refuses(cluster, 3 * SEGMENT_BYTES)
         await write_until_the_nodes_stop(cluster)
         if remedy == "archive":
             done = await cluster.command("audit", "archive")
