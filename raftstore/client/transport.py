@@ -5,6 +5,7 @@ It sends each request once. If that fails, the error says whether the request ma
 
 import asyncio
 import json
+import math
 import re
 import ssl
 import time
@@ -70,6 +71,9 @@ class HttpTransport:
         self._http: aiohttp.ClientSession | None = None
         self._resolver = NodeResolver(endpoint, timeout_s)
         self._turns = asyncio.Semaphore(CALLS_AT_ONCE_MAX)
+        self._asking = asyncio.Lock()  # whether the node refuses our certificate
+        self._asked_s = -math.inf  # when the last such question ended
+        self._last_refusal: str | None = None
 
     async def close(self) -> None:
         """Close the connections. The next request opens new ones."""
@@ -207,22 +211,36 @@ class HttpTransport:
         if self._tls is None or not has_hung_up or (refusal := await self._refusal(left_s)) is None:
             return failure
         if changes:
-            why = str(refusal).removeprefix(f"{self._endpoint}: ")
+            why = refusal.removeprefix(f"{self._endpoint}: ")
             return NoAnswer(self._endpoint, f"the connection broke, because {why}", may_have_happened=True)
-        return refusal
+        return Forbidden(refusal)
 
-    async def _refusal(self, left_s: float) -> Forbidden | None:
-        """Ask for what every role may have, and return the node's refusal, if that is its answer."""
+    async def _refusal(self, left_s: float) -> str | None:
+        """Return why the node refuses our certificate, if it says so in time.
+
+        Calls that break together share one question, because the node may be overloaded.
+        """
+        broken_s = time.monotonic()
         try:
-            async with (
-                asyncio.timeout(min(left_s, REFUSAL_WAIT_S)),
-                self._session_for_http().get(self._url("/livez"), allow_redirects=False) as response,
-            ):
+            async with asyncio.timeout(min(left_s, REFUSAL_WAIT_S)), self._asking:
+                if self._asked_s < broken_s:
+                    self._last_refusal = await self._ask_for_refusal()
+                    self._asked_s = time.monotonic()
+                return self._last_refusal
+        except TimeoutError:
+            return None
+
+    async def _ask_for_refusal(self) -> str | None:
+        """Ask for what every role may have, and return the node's refusal, if that is its answer."""
+        if self._http is None or self._http.closed:  # `close` has broken the connection.
+            return None
+        try:
+            async with self._http.get(self._url("/livez"), allow_redirects=False) as response:
                 raw = await Stream(response.content, REFUSAL_WAIT_S).whole(ANSWER_BYTES_MAX)
             self.successful(response.status, self._checked(response.status, raw))
         except Forbidden as refusal:
-            return refusal
-        except aiohttp.ClientError, OSError, RaftstoreError:  # including TimeoutError
+            return str(refusal)
+        except aiohttp.ClientError, OSError, RaftstoreError:
             return None
         return None
 
