@@ -3,6 +3,9 @@
 Only the node sees such a certificate, and a program reads no warning. A caller's latest call decides, so its next
 certificate ends the warning at once. So does silence, because the caller may be gone for good. That takes no longer
 than the warning period of the certificate, so that a short-lived one leaves no lasting alarm.
+
+People and jobs use up a short-lived certificate, and get the next at their next login. Among many of them, somebody is
+always near the end, so only gateways and scrapers are named for such a certificate.
 """
 
 import logging
@@ -11,6 +14,7 @@ import time
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
+from raftstore.transport.certs import OPERATOR, READ
 from raftstore.transport.counters import Notices
 from raftstore.transport.lifetimes import format_time, warning_period
 
@@ -18,6 +22,7 @@ DUE_CALLERS_MAX = 20  # How many callers with a due certificate a node names. Be
 # How long a node names such a caller after its last call. That covers a daily job, and an open connection, which the
 # node checks daily.
 DUE_CALLER_SILENCE_MAX = timedelta(days=2)
+LOGIN_LIFETIME_MAX = timedelta(days=10)  # A person's certificate that lasts no longer than this is never due.
 
 log = logging.getLogger("raftstore.transport")
 
@@ -43,10 +48,12 @@ class DueCallers:
         """Record that this caller has been accepted on this connection."""
         shown = ssl_object.getpeercert() or {}
         start_s, end_s = (ssl.cert_time_to_seconds(str(shown[key])) for key in ("notBefore", "notAfter"))
-        period = warning_period(timedelta(seconds=end_s - start_s))
+        lifetime = timedelta(seconds=end_s - start_s)
+        period = warning_period(lifetime)
+        is_login = role in (READ, OPERATOR) and lifetime <= LOGIN_LIFETIME_MAX
         now_s = time.time()
         self._due.pop((name, role), None)
-        if now_s < end_s - period.total_seconds():
+        if is_login or now_s < end_s - period.total_seconds():
             return
         forget_at_s = now_s + min(period, DUE_CALLER_SILENCE_MAX).total_seconds()
         self._due[name, role] = DueCertificate(name, role, start_s, end_s, forget_at_s)

@@ -1,10 +1,14 @@
 """Real nodes warn before the certificate of a caller expires, and a caller learns that its certificate is revoked."""
 
 import asyncio
+import sys
 import time
+from asyncio.subprocess import PIPE
+from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
+import aiohttp
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
@@ -53,7 +57,10 @@ async def test_a_program_is_named_until_it_calls_with_its_next_certificate(runni
 
         await call_with(site, "radius", 730 * DAY, 29 * DAY)
         warned = await site.type("status")
-        assert warned.exit_code == 6 and "The certificate with which radius calls is valid until" in warned.output
+        assert (
+            warned.exit_code == 6
+            and "The certificate with which radius last called vpn-1 is valid until" in warned.output
+        )
         assert "raftstore cert client radius new/ --role gateway --node vpn-1" in warned.output
         assert "certificate of radius: it expires on" in caplog.text
         metrics = {metric.name: metric.samples for metric in status_metrics(site.nodes["vpn-1"].status())}
@@ -83,6 +90,24 @@ async def test_a_short_lived_certificate_is_named_only_briefly(running, monkeypa
         assert due(site) == []
 
 
+async def test_a_person_may_use_up_a_short_lived_certificate(running):
+    """Of many people who get one at each login, somebody is always near the end."""
+    async with running(1) as site:
+        await call_with(site, "alice", 10 * HOUR, HOUR / 2)
+        assert due(site) == []
+        await call_with(site, "alice", 90 * DAY, DAY)
+        assert due(site) == ["alice"]
+
+
+async def test_the_warning_names_the_nodes_that_have_not_seen_the_next_certificate(running):
+    async with running(3) as site:
+        await call_with(site, "alice", 730 * DAY, DAY)
+        sign_again(site, "alice", 730 * DAY, 729 * DAY)
+        async with site.client("alice", "vpn-1") as client:
+            await client.status()
+        assert "with which alice last called vpn-2 and vpn-3 is valid until" in (await site.type("status")).output
+
+
 async def test_a_revoked_certificate_is_not_due(running):
     async with running(1) as site:
         await call_with(site, "radius", 730 * DAY, DAY)
@@ -98,18 +123,22 @@ async def test_a_crowd_of_due_callers_is_cut_off(running, monkeypatch):
         assert due(site) == ["radius"]
 
 
+@pytest.mark.real_clock
 async def test_a_command_that_follows_the_trail_says_that_its_certificate_was_revoked(running, monkeypatch):
     async with running(1) as site:
-        node = site.nodes["vpn-1"]
+        attached = await site.type("session", "attach", "s", "--node", "vpn-1", "--binding", "1", "udp", "127.0.0.1:9")
+        assert attached.exit_code == 0
         monkeypatch.setenv("RAFTSTORE_CERT", str(site.here / "alice.pem"))
         monkeypatch.setenv("RAFTSTORE_KEY", str(site.here / "alice.key"))
-        tail = asyncio.ensure_future(site.type("audit", "tail", "--follow"))
-        await asyncio.sleep(3)
-        assert not tail.done()
-        (site.root / node.node_id / "revoked").write_text("alice\n")
-        ended = await tail
-        assert ended.exit_code == 1 and "this certificate is revoked" in ended.stderr
-        assert "stopped answering" not in ended.stderr
+        command = (sys.executable, "-m", "raftstore", "audit", "tail", "--follow", "-c", site.here / "cluster.conf")
+        tail = await asyncio.create_subprocess_exec(*command, stdout=PIPE, stderr=PIPE)
+        try:
+            assert await tail.stdout.readline()
+        finally:
+            (site.root / "vpn-1" / "revoked").write_text("alice\n")
+            _, said = await tail.communicate()
+        assert tail.returncode == 1 and b"this certificate is revoked" in said
+        assert b"stopped answering" not in said
 
 
 @pytest.mark.parametrize(("method", "error"), [("drain", NoAnswer), ("get", Forbidden)])
@@ -130,3 +159,41 @@ async def test_a_call_that_a_revocation_interrupts_names_the_cause(running, monk
         with pytest.raises(error, match="this certificate is revoked") as raised:
             await call
         assert getattr(raised.value, "may_have_happened", False) == (method == "drain")
+
+
+@asynccontextmanager
+async def waiting_calls(site, monkeypatch, count):
+    """Yield a client, its calls that the node has received and does not answer, and the paths that it asks for."""
+    arrived = []
+    paths = []
+    request = aiohttp.ClientSession._request
+
+    async def hang(*_args, **_more):
+        arrived.append(None)
+        await asyncio.sleep(2)
+        raise Unavailable(Reason.NO_QUORUM)
+
+    def noted_request(session, method, url, **options):
+        paths.append(url.path)
+        return request(session, method, url, **options)
+
+    monkeypatch.setattr(type(site.nodes["vpn-1"]), "drain", hang)
+    monkeypatch.setattr(aiohttp.ClientSession, "_request", noted_request)
+    async with site.client("alice", "vpn-1") as client:
+        calls = asyncio.gather(*(client.drain() for _ in range(count)), return_exceptions=True)
+        await until(lambda: len(arrived) == count)
+        yield client, calls, paths
+
+
+async def test_closing_a_client_during_a_call_opens_no_new_connection(running, monkeypatch):
+    async with running(1) as site, waiting_calls(site, monkeypatch, 1) as (client, calls, paths):
+        await client.close()
+        assert list(map(type, await calls)) == [NoAnswer]
+        assert "/livez" not in paths
+
+
+async def test_calls_that_break_together_ask_for_the_cause_once(running, monkeypatch):
+    async with running(1) as site, waiting_calls(site, monkeypatch, 8) as (_client, calls, paths):
+        (site.root / "vpn-1" / "revoked").write_text("alice\n")
+        assert all("this certificate is revoked" in str(failure) for failure in await calls)
+        assert paths.count("/livez") == 1
