@@ -1,8 +1,8 @@
 """Knows which names the cluster's certificates have, so that the revocation of a wrong one does not pass for done.
 
-A name is known from `cluster.conf`, from a certificate in the CA's directory, or from the file `issued` there. That
-file has a line for each certificate of `raftstore cert client`, whose own files usually leave with their holder. Only
-the first word of a line counts, and nothing but this check reads it.
+A name is known from `cluster.conf`, from a certificate in the CA's directory, or from the file `issued.txt` there.
+That file has a line for each certificate of `raftstore cert client`, whose own files usually leave with their holder.
+Only the first word of a line counts, and nothing but this check reads it.
 """
 
 import fcntl
@@ -23,7 +23,7 @@ from raftstore.system.text_files import read_bytes, read_file
 from raftstore.transport.certs import CLIENT_URI, NODE_URI, Issued
 from raftstore.transport.tls import own_certificates, uris_in
 
-# A larger file `issued` is neither read nor extended, so `cert revoke` needs `--issued-elsewhere`.
+# A larger file `issued.txt` is neither read nor extended, so `cert revoke` needs `--issued-elsewhere`.
 ISSUED_BYTES_MAX = 16 * 1024 * 1024
 CERTIFICATE_FILES_MAX = 2_000  # `cert revoke` looks for a name in at most this many files of the CA's directory.
 
@@ -32,7 +32,7 @@ _CERTIFICATE_FILES = ("*.pem", "*.crt", "*/*.pem", "*/*/*.pem")
 
 
 def remember(config: ClusterConfig, name: str, role: str, issued: Issued, progress: Progress) -> None:
-    """Add a new certificate to the file `issued`. A failure is only reported, because the certificate is valid."""
+    """Add a new certificate to `issued.txt`. A failure is only reported, because the certificate is valid."""
     line = f"{name} {role} {issued.certificates[0].not_valid_after_utc:%Y-%m-%d}"
     try:
         _append(real_path(_issued_path(config)), line)
@@ -68,7 +68,7 @@ def _about(name: str, spellings: Mapping[str, str]) -> str:
 
 
 def _issued_path(config: ClusterConfig) -> Path:
-    return config.ca_path.with_name("issued")
+    return config.ca_path.with_name("issued.txt")
 
 
 def _remembered(config: ClusterConfig) -> list[str]:
