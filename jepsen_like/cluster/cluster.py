@@ -36,10 +36,15 @@ LOG_SHOWN_CHARS = 1_500
 
 def about_exit(name: str, process: ChildProcess | None, log: str) -> str:
     """Describe an exit that nobody has asked for. The first line has the cause, and the end of the log follows."""
+    status = "" if process is None or process.is_running else f" with status {process.returncode}"
+    return f"{name} exited{status}: {cause_in(log)}\n{log[-LOG_SHOWN_CHARS:]}"
+
+
+def cause_in(log: str) -> str:
+    """Return the last error in the log of a process that has exited, or else the last line."""
     lines = [line for line in log.splitlines() if line.strip()] or ["its log is empty"]
     errors = [line for line in lines if _NAMES_AN_ERROR.search(line)]
-    status = "" if process is None or process.is_running else f" with status {process.returncode}"
-    return f"{name} exited{status}: {(errors or lines)[-1].strip(' |')}\n{log[-LOG_SHOWN_CHARS:]}"
+    return (errors or lines)[-1].strip(" |")
 
 
 class ClusterError(Exception):

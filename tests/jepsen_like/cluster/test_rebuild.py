@@ -176,6 +176,25 @@ async def test_a_late_exit_is_excused_only_if_it_names_the_planted_error(
         assert cluster.is_running("n2") == is_planted == (cluster.surprises == [])
 
 
+@pytest.mark.parametrize("crashes_silently", [False, True])
+async def test_a_crash_after_a_survived_disk_error_is_a_surprise(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, crashes_silently: bool
+) -> None:
+    monkeypatch.setattr(disk, "EXIT_WAIT_S", 0)
+    async with shells(tmp_path) as cluster:
+        cluster.may_end.add("n2")
+        await Disk().heal(cluster)
+        warning = "WARNING cannot write a snapshot: No space left on device\n"
+        if crashes_silently:
+            cluster.log_path("n2").write_text(warning)
+            os.kill(cluster.processes["n2"].pid, signal.SIGKILL)
+        else:
+            (cluster.data_dir("n2") / "last-words").write_text(f"{warning}KeyError: 'n3'\n")
+        await until(lambda: not cluster.is_running("n2"))
+        cluster.revive()
+        assert len(cluster.surprises) == 1 and not cluster.is_running("n2")
+
+
 async def test_a_node_that_exits_while_it_is_being_stopped_is_judged_immediately(tmp_path: Path) -> None:
     """A removed node may exit on its own just before the signal.
 
