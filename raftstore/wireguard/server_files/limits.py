@@ -5,6 +5,9 @@ They are loaded before the device comes up, so no packet precedes them, and the 
 An operator may save them with the whole ruleset, which then comes back at each boot. So once the device is up, it joins
 a device group, and the rules ignore every other device of that name, such as a gateway's. Sets are declared with
 `typeof`, because nftables 1.0 crashes on those that later releases declare with `type`.
+
+The rules are terse, because wg-quick is slow to read them. A file or comments would load faster, but an export is one
+file, and `wg-quick save` drops its comments.
 """
 
 import socket
@@ -40,7 +43,7 @@ def limit_hooks(gateways: WireguardTable, entries: Mapping[str, bytes], peers: S
     reach += (network for peer in peers if not peer.is_disabled for network in peer.allowed_ips)
     removal = f"add table {LIMITS_TABLE}; delete table {LIMITS_TABLE}"
     yield f"PreUp = nft '{removal}; add table {LIMITS_TABLE}'"
-    yield from _chain("tunnel", ())
+    yield _add("chain", "tunnel")
     yield from _metadata_block(reach)
     yield from _destinations(reach)
     if restricted := [peer for peer in peers if peer.allow]:
@@ -73,17 +76,25 @@ def _destinations(reach: Collection[Network]) -> Iterator[str]:
 
 def _access_lists(peers: Sequence[ServerPeer], ranges: Sequence[Network], dns: Iterable[Network]) -> Iterator[str]:
     yield _add("set", "port_protocols { typeof meta l4proto; elements = { 6, 17 }; }")
-    yield from _chain("errors_and_fragments", _ERRORS_AND_FRAGMENTS)
+    yield from _chain("related", _ERRORS_AND_FRAGMENTS)
     yield from (_add("rule", f"tunnel {_match(AccessRule(server, _DNS_PORTS))} accept") for server in dns)
     chains = {allow: f"list_{number}" for number, allow in enumerate(dict.fromkeys(peer.allow for peer in peers))}
     for allow, chain in chains.items():
         yield from _chain(chain, _list_rules([read_rule(text) for text in allow], ranges))
-    for version, family in _FAMILIES.items():
-        name = f"lists_{version}"
-        jumps = [f"{each} : jump {chains[peer.allow]}" for peer in peers for each in _merged(peer.allowed_ips, version)]
-        if jumps:
-            yield _add("map", f"{name} {{ typeof {family} saddr : verdict; flags interval; }}")
-            yield from _elements(name, jumps)
+    for version in _FAMILIES:
+        sources = {each: chains[peer.allow] for peer in peers for each in _merged(peer.allowed_ips, version)}
+        yield from _jumps(version, sources)
+
+
+def _jumps(version: int, chains: Mapping[Network, str]) -> Iterator[str]:
+    """Keep single addresses apart, because `nft` reads a whole map of intervals each time that it adds to one."""
+    family = _FAMILIES[version]
+    hosts = [source for source in chains if source.num_addresses == 1]
+    sites = [source for source in chains if source.num_addresses > 1]
+    for name, flags, sources in ((f"hosts_{version}", "", hosts), (f"sites_{version}", " flags interval;", sites)):
+        if sources:
+            yield _add("map", f"{name} {{ typeof {family} saddr : verdict;{flags} }}")
+            yield from _elements(name, (f"{AccessRule(source)} : jump {chains[source]}" for source in sources))
             yield _add("rule", f"tunnel {family} saddr vmap @{name}")
 
 
@@ -102,18 +113,17 @@ def _list_rules(rules: Collection[AccessRule], ranges: Iterable[Network]) -> Ite
 def _passing(rules: Collection[AccessRule]) -> Iterator[str]:
     yield from (f"{_match(rule)} accept" for rule in rules)
     for network in dict.fromkeys(rule.network for rule in rules if rule.ports or rule.protocol):
-        yield f"{_match(AccessRule(network))} jump errors_and_fragments"
+        yield f"{_match(AccessRule(network))} jump related"
 
 
 def _match(rule: AccessRule) -> str:
-    words = [f"{_FAMILIES[rule.network.version]} daddr {rule.network}"]
-    if rule.protocol == ICMP:
-        words.append(f"meta l4proto {_ICMP[rule.network.version]}")
-    elif rule.protocol or rule.ports:
-        words.append(f"meta l4proto {PORT_PROTOCOLS[rule.protocol] if rule.protocol else '@port_protocols'}")
+    version = rule.network.version
+    place = f"{_FAMILIES[version]} daddr {AccessRule(rule.network)}"
     if rule.ports:
-        words.append(f"th dport {rule.port_text}")
-    return " ".join(words)
+        return f"{place} {rule.protocol or 'meta l4proto @port_protocols th'} dport {rule.port_text}"
+    if rule.protocol:
+        return f"{place} meta l4proto {_ICMP[version] if rule.protocol == ICMP else PORT_PROTOCOLS[rule.protocol]}"
+    return place
 
 
 def _merged(networks: Iterable[Network], version: int) -> list[Network]:
@@ -123,9 +133,8 @@ def _merged(networks: Iterable[Network], version: int) -> list[Network]:
 
 
 def _chain(name: str, rules: Iterable[str]) -> Iterator[str]:
-    """Put several commands on a line, because each line starts a process."""
-    commands = (f"add chain {LIMITS_TABLE} {name}", *(f"add rule {LIMITS_TABLE} {name} {rule}" for rule in rules))
-    return list_lines("PreUp = nft '", commands, "; ", "'")
+    """Put several rules on a line, because each line starts a process. Each line appends to the chain."""
+    return list_lines(f"PreUp = nft 'add table {LIMITS_TABLE} {{ chain {name} {{ ", rules, "; ", "; }; }'")
 
 
 def _elements(name: str, elements: Iterable[object]) -> Iterator[str]:

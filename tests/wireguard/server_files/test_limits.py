@@ -51,8 +51,8 @@ class PlainServer:
         self.host.ip(*{f"address add {address} dev lo" for address, _ in PLACES - {TUNNEL}})
         self.device = make_device(self.client)
 
-    def start(self, allow=(), entries=None):
-        peer = ServerPeer(public_key(key(2)), name="guest", allowed_ips=list(map(ip_network, OWN)), allow=allow)
+    def start(self, allow=(), entries=None, prefixes=OWN):
+        peer = ServerPeer(public_key(key(2)), name="guest", allowed_ips=list(map(ip_network, prefixes)), allow=allow)
         text = wg_quick_file(GATEWAYS, PRIVATE, [peer], entries=entries or {})
         self.file.touch(0o600)
         self.file.write_text(text.replace("\n#[restricted] ", "\n"))
@@ -94,11 +94,21 @@ def server(tmp_path):
         sh(made.host, "ip link delete wg0 || true")  # This ends the `wireguard-go` that wg-quick may have started.
 
 
-def test_a_guest_reaches_the_internet_and_one_port_of_the_lan(server):
-    server.start(GUEST)
+@pytest.mark.parametrize("prefixes", [OWN, ("10.8.0.2/31", "fd00:8::/120")], ids=["host", "site"])
+def test_a_guest_reaches_the_internet_and_one_port_of_the_lan(server, prefixes):
+    server.start(GUEST, prefixes=prefixes)
     assert server.reached() == {DNS, WEB, INTERNET, INTERNET_6}
     server.wg_quick("down")
     assert sh(server.host, "nft list tables") == ""
+
+
+def test_a_restart_brings_back_a_long_list_after_a_flush(server):
+    server.start((*(f"10.0.0.{host}:22/udp" for host in range(8, 21)), "10.0.0.20:443/tcp"))
+    server.host.run("nft", "flush", "ruleset")
+    server.wg_quick("down")
+    server.wg_quick("up")
+    server.connect()
+    assert server.reached() == {DNS, SSH}
 
 
 def test_a_client_reaches_only_the_stored_networks(server):
