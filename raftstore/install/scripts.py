@@ -1,11 +1,11 @@
-"""Plans the OpenVPN scripts, which belong to the release. It never changes one that is edited, or is not ours."""
+"""Plans the OpenVPN scripts, which belong to the release. It never changes one that is not ours to change."""
 
 import os
 from pathlib import Path
 from typing import NamedTuple
 
 from raftstore import deploy
-from raftstore.hook.scripts import HOOK, Age, copies_beside, places_beside
+from raftstore.hook.scripts import HOOK, Age, Copy, copies_beside, places_beside
 from raftstore.install.files import WantedFile
 from raftstore.install.machine import Machine
 
@@ -33,19 +33,29 @@ def plan_scripts(hook: str | None, machine: Machine) -> ScriptChanges:
     usual = machine.directory / HOOK
     copies = copies_beside(usual)
     if not is_packaged_hook(hook, machine):
-        copies += copies_beside(Path(hook))
+        known = {os.path.realpath(copy.path) for copy in copies}  # The path of the hook may be that of a link's target.
+        copies += [copy for copy in copies_beside(Path(hook)) if os.path.realpath(copy.path) not in known]
     elif copies or not os.path.lexists(usual):
         missing = {name: path for name, path in places_beside(usual).items() if not os.path.lexists(path)}
         changes.files.extend(_packaged(name, path) for name, path in missing.items())
     for copy in copies:
         if copy.age is Age.CURRENT:
             continue
-        if copy.is_released and not copy.path.is_symlink():
-            changes.files.append(_packaged(copy.name, copy.path))
-        else:
-            why = "it is a symlink" if copy.is_released else "it was edited on this machine"
+        if why := _why_kept(copy):
             changes.notes.append(f"{copy._replace(is_released=False).problem()}. It is kept, because {why}.")
+        else:
+            changes.files.append(_packaged(copy.name, copy.path))
     return changes
+
+
+def _why_kept(copy: Copy) -> str | None:
+    if not copy.is_released:
+        return "it was edited on this machine"
+    if copy.path.is_symlink():
+        return "it is a symlink"
+    if os.statvfs(copy.path).f_flag & os.ST_RDONLY:
+        return "its file system is read-only"
+    return None
 
 
 def _packaged(name: str, path: Path) -> WantedFile:

@@ -82,6 +82,34 @@ def test_edited_linked_and_foreign_scripts_are_kept(desk, host, write_earlier):
     assert {name: (host.etc / name).read_text() for name in kept} == kept
 
 
+def test_the_targets_of_linked_scripts_are_kept(desk, host, write_earlier):
+    """The command resolves the path of its hook."""
+    managed = host.root / "managed"
+    write_earlier(managed)
+    host.etc.mkdir(parents=True, exist_ok=True)
+    for name in SCRIPTS:
+        (host.etc / name).symlink_to(managed / name)
+    notes = host.install(desk.bundle(), options=with_hook(managed / "hook")).notes
+    assert all((managed / name).read_text() != packaged(name) for name in SCRIPTS)
+    assert len(notes) == len(SCRIPTS) and all("it is a symlink" in note for note in notes)
+
+
+def test_scripts_on_a_read_only_file_system_stop_no_upgrade(desk, host, write_earlier, monkeypatch):
+    image = host.root / "image"
+    write_earlier(image)
+    statvfs = os.statvfs
+
+    def with_read_only_image(path):
+        real = statvfs(path)
+        is_inside = not isinstance(path, int) and Path(path).is_relative_to(image)
+        return os.statvfs_result((*real[:8], os.ST_RDONLY, real[9])) if is_inside else real
+
+    monkeypatch.setattr(os, "statvfs", with_read_only_image)
+    installed = host.install(desk.bundle(), options=with_hook(image / "hook"))
+    assert not any(str(image) in step for step in installed.steps)
+    assert len(installed.notes) == len(SCRIPTS) and all("is read-only" in note for note in installed.notes)
+
+
 @pytest.mark.parametrize("hook", [None, "etc/raftstore/hook", "opt/hook"])
 def test_a_node_without_our_hook_gets_no_scripts(desk, host, hook):
     if hook:
