@@ -9,7 +9,7 @@ import pytest
 
 from raftstore.testing.waiting import PATIENCE_S, wait_until
 from tests.examples.openvpn_lone import ALICE, FILES, ROOT, Gateway, inline, lone_gateway
-from tests.examples.openvpn_rig import SCRIPTS
+from tests.examples.openvpn_rig import SCRIPTS, replaced
 
 pytestmark = pytest.mark.real_clock
 
@@ -32,8 +32,15 @@ def gateway() -> Iterator[Gateway]:
         yield gateway
 
 
-def start(gateway: Gateway, check: str, *, via="via-file", answer="bin/judge", wait_s=PATIENCE_S, more="") -> None:
-    wrapper = (SCRIPTS / "check-password").read_text().replace("ASK_MAX_S=5", f"ASK_MAX_S={wait_s}")
+def start(
+    gateway: Gateway, check: str, *, via="via-file", answer="bin/judge", wait_s=PATIENCE_S, rest=0, more=""
+) -> None:
+    limits = {
+        "ASK_MAX_S=5": f"ASK_MAX_S={wait_s}",
+        "REST_RATIO=1": f"REST_RATIO={rest}",
+        "OWED_MAX_S=2": "OWED_MAX_S=0",
+    }
+    wrapper = replaced((SCRIPTS / "check-password").read_text(), limits)
     for name, code in {"check-password": wrapper, "check": check, "judge": JUDGE, "library": ASK}.items():
         gateway.replace_program(name, code)
     (gateway.directory / "tmp").mkdir()
@@ -129,6 +136,21 @@ def test_a_wrong_password_leaves_no_verdict_for_an_answer_to_overwrite(gateway: 
     with logging_in(gateway, "wrong") as app:
         assert REFUSED in app.next_event()
     assert "authentication deferred" not in server_log(gateway)
+
+
+def test_openvpn_serves_its_clients_between_two_waits(gateway: Gateway) -> None:
+    first_time = 'mkdir "${auth_control_file%/*}/first" && sleep 0.1 && exit 0\n'
+    start(gateway, f"{first_time}{UNTIL_RESUMED}{ASK}", wait_s=1, rest=1_000_000)
+    for outcome in (ADMITTED, f"{REFUSED},TEMP"):
+        with logging_in(gateway) as app:
+            assert outcome in app.next_event()
+
+
+def test_a_client_that_has_met_a_rest_gets_its_question_later(gateway: Gateway) -> None:
+    start(gateway, OUTLAST + ASK, rest=2)
+    for _ in range(2):
+        with logging_in(gateway) as app:
+            assert ADMITTED in app.answer()
 
 
 def test_a_password_cannot_make_openvpn_wait(gateway: Gateway) -> None:
