@@ -327,29 +327,54 @@ def test_the_connection_of_the_binding_is_stopped_whatever_it_is_called(machine:
     assert (instance.more_rows, instance.sent_away) == (STRANGERS, [1])
 
 
-NEW_LOGIN = row("alice", 2, since=70, virtual="")
+BOUND_S = 1_800_000_000
+NEW_LOGIN = row("alice", 2, since=BOUND_S + 10, virtual="")
+SPARING = alice(str(BOUND_S), spare_logins=True)
 
 
 def test_a_release_that_spares_logins_leaves_a_new_one_alone(machine: Machine) -> None:
     instance = machine.openvpn("")
     instance.more_rows = [NEW_LOGIN]
     instance.connecting.add("alice")
-    assert machine.failure("release", alice(spare_logins=True)) is None
+    assert machine.failure("release", SPARING) is None
     assert (instance.more_rows, instance.connecting, instance.sent_away) == ([NEW_LOGIN], {"alice"}, [])
-    assert machine.failure("release", alice(value={"other": 1, "spare_logins": True})) is None
+    assert machine.failure("release", alice(str(BOUND_S), value={"other": 1, "spare_logins": True})) is None
     assert not instance.more_rows
 
 
 @pytest.mark.parametrize(
     "connection",
-    [row("alice", 1), row("alice", 1, since=60, real="198.51.100.1:1", virtual=""), row("UNDEF", 1, since=60)],
+    [
+        row("alice", 1),
+        row("alice", 1, since=BOUND_S, real="198.51.100.1:1", virtual=""),
+        row("UNDEF", 1, since=BOUND_S),
+    ],
     ids=["up", "attached and roamed", "unnamed"],
 )
 def test_a_release_that_spares_logins_stops_every_other_connection(machine: Machine, connection: str) -> None:
     instance = machine.openvpn("")
     instance.more_rows = [connection, NEW_LOGIN]
-    assert machine.failure("release", alice(spare_logins=True)) is None
+    assert machine.failure("release", SPARING) is None
     assert connection not in instance.more_rows
+
+
+@pytest.mark.parametrize("transport_id", ["tun0-7", "4000"])
+def test_no_login_is_spared_if_the_binding_could_be_any(machine: Machine, transport_id: str) -> None:
+    """A site's own connect script need not name its connection by the start time."""
+    instance = machine.openvpn("")
+    instance.more_rows = [row("alice", 1, since=60, virtual="")]
+    assert machine.failure("release", alice(transport_id, spare_logins=True)) is None
+    assert not instance.more_rows
+
+
+@pytest.mark.parametrize(("apart_s", "is_unsafe"), [(0, True), (600, True), (86_400, False)])
+def test_only_unasked_connections_that_follow_closely_make_an_instance_unsafe(machine: Machine, apart_s, is_unsafe):
+    instance = machine.openvpn("")
+    for number, since in enumerate((50, 50 + apart_s)):
+        instance.more_rows = [row("alice", number, since=since)]
+        assert machine.failure("unasked", as_input(connections=list(machine.listed().up["alice"]))) is None
+    assert instance.sent_away == [0, 1]
+    assert ("keeps admitting clients" in (machine.failure("check") or "")) == is_unsafe
 
 
 def test_an_unnamed_connection_that_was_listed_under_the_id_is_stopped(machine: Machine) -> None:
@@ -377,13 +402,13 @@ def test_a_release_fails_until_the_unnamed_connection_has_ended(machine: Machine
 )
 def test_no_fault_lets_the_hook_succeed_while_the_client_is_left(machine: Machine, action, count, more, fault) -> None:
     instance = machine.openvpn("")
-    connections = [row("UNDEF", 1, since=60), row("alice", 2, real="192.0.2.7:1", virtual="")]
+    connections = [row("UNDEF", 1, since=BOUND_S), row("alice", 2, real="192.0.2.7:1", virtual="")]
 
     def prepare() -> str:
         for path in machine.directory.glob("openvpn.sock@*"):
             path.unlink()
         instance.more_rows = connections[:count]
-        return f"{alice(**more)}\n"
+        return f"{alice(str(BOUND_S), **more)}\n"
 
     for step, done in with_each_fault(fault, [HOOK, action], machine.environment, prepare):
         if done.returncode == 0:

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import re
 import signal
 
 import pytest
@@ -78,6 +79,17 @@ async def test_a_single_connection_that_has_not_asked_closes_nothing():
         await until(lambda: not stray.processes[-1].is_running, "mallory is sent away")
         await site.log_in("bob")
         assert (await site.status("vpn-1"))["fitness"] == "healthy"
+
+
+async def test_a_refused_name_closes_no_gateway_whose_script_ignores_our_exit_status():
+    async with OpenVpnGateways(UDP, size=1) as site:
+        script = site.directory / "my-connect"
+        script.write_text(f'#!/bin/sh\n{SCRIPTS}/client-connect "$@"\necho \'push "route 10.1.1.1"\' >>"$1"\n')
+        script.chmod(0o755)
+        restart_with(site, "vpn-1", script)
+        log = site.start_client(site.new_device(), "John Doe")
+        await until(lambda: re.search("AUTH_FAILED|Sequence Completed", log.read_text()), "the login has ended")
+        assert "AUTH_FAILED" in log.read_text()
 
 
 async def test_a_slow_script_that_calls_ours_is_never_blamed():
