@@ -351,9 +351,11 @@ def audit_space(room_gib, growth_gib):
         (audit_space(3, 4), LONGEST_WAIT_S + 40, {Cause.AUDIT_FILLS_DISK}, ["ticket RaftstoreAuditFillsDisk vpn-3"]),
         (audit_space(3, 4), 240, {Cause.AUDIT_FILLS_DISK}, []),
         (audit_space(5, 4), LONGEST_WAIT_S + 40, set(), []),
-        (audit_space(0.1, 0), PAGE_WITHIN_S, set(), ["page RaftstoreDiskFillsUp vpn-3"]),
+        (audit_space(0, 0), PAGE_WITHIN_S, set(), ["page RaftstoreDiskFillsUp vpn-3"]),
+        (audit_space(0.1, 1), PAGE_WITHIN_S, {Cause.AUDIT_FILLS_DISK}, ["page RaftstoreDiskFillsUp vpn-3"]),
+        (audit_space(0.1, 0), LONGEST_WAIT_S + 40, set(), []),
     ],
-    ids=["less than a week", "only briefly", "more than a week", "a nearly full audit disk"],
+    ids=["less than a week", "only briefly", "more than a week", "full", "less than a day", "small but enough"],
 )
 def test_the_audit_disk_raises_a_ticket_before_it_pages(tmp_path, real, space, duration_s, causes, alerts):
     """The other nodes report no figures, as those of the last release."""

@@ -2,7 +2,7 @@
 
 import errno
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import closing, suppress
 from itertools import pairwise, zip_longest
 from pathlib import Path
@@ -20,14 +20,14 @@ from raftstore.system.free_space import why_no_room
 from raftstore.system.mounts import is_in_memory
 
 
-def archive_files(source: Path, archive: Path, spared_bytes: int = 0) -> int:
+def archive_files(source: Path, archive: Path, reserves: Mapping[Path, int] | None = None) -> int:
     """Move a node's files into the directory `archive`, compressed. Returns their number.
 
     The two newest stay, because a node may resume in either after a crash. So does an empty file, which marks a loss.
     After an interruption, call this again.
 
-    Raises StorageError if the archive is less safe than the source, or would leave less than `spared_bytes` of its
-    disk free. Raises OSError if it cannot be used, or holds different content under the same name.
+    Raises StorageError if the archive is less safe than the source, or would take one of the `reserves`, as
+    `why_no_room` defines them. Raises OSError if it cannot be used, or holds different content under the same name.
     """
     _check_place(source, archive)
     disk = OwnedDisk()
@@ -37,7 +37,7 @@ def archive_files(source: Path, archive: Path, spared_bytes: int = 0) -> int:
     for path, following in pairwise(files[: len(closed_files(files)) + 1]):
         target = archive / compressed(path).name
         for name in dict.fromkeys((path, compressed(path))):  # The node may compress it at any moment.
-            if _copy(name, target, spared_bytes, disk):
+            if _copy(name, target, reserves or {}, disk):
                 _give_up(name, Span(first_of(path), first_of(following) - 1), disk)
                 moved.add(target)
     return len(moved)
@@ -62,7 +62,7 @@ def _make_directory(archive: Path, source: Path, disk: Disk) -> None:
     disk.makedirs(str(archive))
 
 
-def _copy(path: Path, target: Path, spared_bytes: int, disk: Disk) -> bool:
+def _copy(path: Path, target: Path, reserves: Mapping[Path, int], disk: Disk) -> bool:
     """Copy one file, unless it is empty or gone. Returns whether the copy is durable."""
     try:
         if not any(_stored_blocks(path, disk)):
@@ -73,7 +73,7 @@ def _copy(path: Path, target: Path, spared_bytes: int, disk: Disk) -> bool:
         ):
             problem = "this archive belongs to an earlier data directory of the node; rename its directory"
             raise FileExistsError(errno.EEXIST, problem, str(target))
-        if why := why_no_room(target.parent, size_of(path, disk) or 0, spared_bytes):
+        if why := why_no_room(target.parent, size_of(path, disk) or 0, reserves):
             raise StorageError(f"{why}. {path.name} and later files were not moved. Archive to another disk.")
         blocks = _stored_blocks(path, disk)
         replace_file(disk, str(target), blocks if is_compressed(path) else map(compress_block, blocks))

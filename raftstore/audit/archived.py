@@ -25,6 +25,11 @@ class Span(NamedTuple):
     last: int
 
 
+def is_record(path: Path) -> bool:
+    """Return whether a file is part of the record."""
+    return _NAME.fullmatch(path.name) is not None
+
+
 def read_archived(directory: Path, disk: Disk = OS_DISK) -> list[Span]:
     """Return what was archived from this audit directory, oldest first. Raises OSError."""
     return _merged(_records(directory, disk).values())

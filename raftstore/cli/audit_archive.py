@@ -13,6 +13,7 @@ from raftstore.cli.output import print_progress, print_step
 from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import Target, common_options, node_option
 from raftstore.config import NodeConfig
+from raftstore.config.reserves import reserves_of
 from raftstore.storage.owned_disk import OwnedDisk
 from raftstore.system.wording import counted
 
@@ -36,7 +37,7 @@ def archive(target: Target, directory: Path | None) -> None:
         print_progress(f"Nothing was moved, because {_no_files(target)}")
     for node in nodes:
         place = directory.absolute() / node.id if directory else target.config.archive_of(node.id)
-        moved = archive_files(node.audit_dir, place, target.config.storage.spared_bytes)
+        moved = archive_files(node.audit_dir, place, reserves_of(target.config))
         print_step(f"{counted(moved, 'file')} moved to {place}")
         if moved and place.stat().st_dev == node.audit_dir.stat().st_dev:
             print_progress(f"That is on the same disk as {node.audit_dir}, where the files still take space.")

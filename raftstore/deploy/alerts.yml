@@ -189,8 +189,8 @@ groups:
           summary: 'The certificate of {{ $labels.instance }} has expired'
           description: 'The other nodes refuse it. Renew it with `raftstore cert renew`.'
       - alert: RaftstoreDiskFillsUp
-        # A starting node reports -1 until it has measured its disk.
-        expr: '(raftstore_disk_free_bytes >= 0) < 2 * 268435456 or raftstore_audit_room_bytes < 268435456'
+        # A starting node reports -1 until it has measured its disk. An audit disk may be small, but must last a day.
+        expr: '(raftstore_disk_free_bytes >= 0) < 2 * 268435456 or raftstore_audit_room_bytes <= raftstore_audit_growth_bytes / 7'
         labels: { severity: page }
         annotations:
           summary: 'The disk of {{ $labels.instance }} is nearly full'

@@ -1,14 +1,18 @@
 """The trail's growth is predicted from what its files of the last week take on the node's disk."""
 
+import os
+
 import pytest
 
 from raftstore import ClusterConfig
 from raftstore.audit.archive import archive_files
 from raftstore.audit.growth import Growth
+from raftstore.audit.lines import is_compressed
 from raftstore.audit.read import list_files
 from raftstore.ownership.records import ATTACHED
 from tests.cli.audit_rig import EVENING_MS, compress, event, write
 
+KIB = 1 << 10
 DAY_MINUTES = 24 * 60
 DAY_MS = DAY_MINUTES * 60_000
 
@@ -23,7 +27,11 @@ class Site:
         write(self.directory, history=history, file_bytes_max=1)
 
     def config(self, **audit):
-        data = {"cluster": "test", "audit": audit, "node": [{"id": "vpn-1", "peer": "127.0.0.1:7400"}]}
+        data = {
+            "cluster": "test",
+            "audit": {"file_bytes_max": 64 * KIB, **audit},
+            "node": [{"id": "vpn-1", "peer": "127.0.0.1:7400"}],
+        }
         return ClusterConfig.from_dict(data, base_dir=self._base)
 
     def expected_bytes(self, day, **audit):
@@ -70,9 +78,32 @@ def test_an_archive_on_the_same_disk_counts(steady, files_max):
     assert steady.expected_bytes(day=20, files_max=files_max) == before
 
 
-@pytest.mark.parametrize(("files_max", "more_files"), [(5, 0), (20, 0), (23, 3), (1_000, 7)])
-def test_a_retention_bounds_the_growth(steady, files_max, more_files):
-    assert steady.expected_bytes(day=20, files_max=files_max) == more_files * steady.bytes_of_newest(7) // 7
+@pytest.fixture
+def busy(tmp_path):
+    """Daily files that compress to a tenth, of which the two newest are uncompressed and full."""
+    site = Site(tmp_path, range(0, 20 * DAY_MINUTES, DAY_MINUTES))
+    compress(site.directory)
+    for path in list_files(site.directory):
+        os.truncate(path, 6 * KIB if is_compressed(path) else 64 * KIB)
+    return site
+
+
+@pytest.mark.parametrize(
+    ("files_max", "least_kib", "most_kib"), [(5, 0, 0), (20, 0, 0), (23, 3 * 6, 3 * 10), (1_000, 7 * 6, 7 * 10)]
+)
+def test_a_retention_bounds_the_growth(busy, files_max, least_kib, most_kib):
+    assert least_kib * KIB <= busy.expected_bytes(day=20, files_max=files_max) <= most_kib * KIB
+
+
+def test_the_newest_file_needs_room_in_spite_of_a_retention(busy):
+    os.truncate(list_files(busy.directory)[-1], 4 * KIB)
+    assert busy.expected_bytes(day=20, files_max=20) == 60 * KIB
+
+
+def test_a_node_that_archives_daily_needs_no_room_for_more_uncompressed_files(busy):
+    for path in list_files(busy.directory)[:-2]:
+        path.unlink()
+    assert 2 * 6 * KIB <= busy.expected_bytes(day=20) <= 32 * KIB
 
 
 def test_a_damaged_file_does_not_end_the_prediction(steady):

@@ -12,7 +12,6 @@ import pytest
 
 from raftstore.audit.archived import Span, forget, read_archived, remember
 from raftstore.audit.read import OS_DISK, list_files
-from raftstore.config.tables import StorageTable
 from raftstore.storage.owned_disk import OwnedDisk
 from tests.cli.audit_rig import write
 from tests.support.fake_cluster import CONFIG, cli
@@ -133,6 +132,12 @@ def test_named_files_are_verified_without_the_archive():
     assert audit("verify", str(OWN)).exit_code == 0
 
 
+def test_a_wildcard_may_match_the_record():
+    archive()
+    result = audit("verify", *map(str, OWN.iterdir()))
+    assert result.exit_code == 0, result.output
+
+
 @pytest.mark.parametrize("step", ["open", "sync_dir", "unlink"])
 @pytest.mark.parametrize("calls", range(5))
 def test_no_interruption_leaves_a_moved_file_unrecorded(monkeypatch, step, calls):
@@ -170,10 +175,12 @@ def test_a_disk_without_a_free_inode_is_archived(monkeypatch):
     assert read_archived(OWN) == [(1, 7)]
 
 
-@pytest.mark.parametrize(("total_bytes", "moved"), [(1 << 40, 0), (64 << 20, 5)], ids=["large", "too small for a node"])
-def test_the_archive_leaves_a_node_its_reserve(monkeypatch, total_bytes, moved):
-    usage = SimpleNamespace(total=total_bytes, free=min(total_bytes, StorageTable().spared_bytes))
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+@pytest.mark.parametrize(("node_free_mib", "moved"), [(300, 0), (10, 5)], ids=["its disk", "another disk"])
+def test_the_archive_leaves_a_node_its_reserve(monkeypatch, node_free_mib, moved):
+    def usage(path):
+        return SimpleNamespace(total=1 << 40, free=(300 if "archive" in path.parts else node_free_mib) << 20)
+
+    monkeypatch.setattr(shutil, "disk_usage", usage)
     result = audit("archive")
     assert (result.exit_code, "320 MiB must stay free" in result.stderr) == (not moved, not moved)
     assert (len(list(ARCHIVE.iterdir())), len(list_files(OWN))) == (moved, 7 - moved)

@@ -14,6 +14,7 @@ import pytest
 from raftstore import Binding, RaftstoreError, Unavailable
 from raftstore.audit.lines import first_of, is_compressed
 from raftstore.audit.read import list_files
+from raftstore.config.tables import StorageTable
 from raftstore.testing.files import CONFIG_NAME
 from raftstore.testing.namespace import Namespace
 from raftstore.testing.processes import LocalProcesses
@@ -27,7 +28,6 @@ RESERVE_BYTES = 256 << 10
 SEGMENT_BYTES = 1 << 20
 CALLERS = 100
 SETTINGS = {
-    "storage": {"wal_segment_bytes": SEGMENT_BYTES, "disk_free_min_bytes": RESERVE_BYTES},
     "limits": {"entry_bytes_max": 1 << 18},
     "timing": {"lease_ttl_ms": 6_000, "election_timeout_min_ms": 1_500, "election_timeout_max_ms": 3_000},
 }
@@ -36,8 +36,9 @@ SETTINGS = {
 class SmallDisks(LocalProcesses):
     """Nodes that each have a small file system at `place`/ID."""
 
-    def __init__(self, host: Namespace, nodes: int, place: str, **audit: str) -> None:
-        super().__init__(nodes, audit={"file_bytes_max": 65_536, **audit}, **SETTINGS)
+    def __init__(self, host: Namespace, nodes: int, place: str, reserve_bytes: int, **audit: str) -> None:
+        storage = {"wal_segment_bytes": SEGMENT_BYTES, "disk_free_min_bytes": reserve_bytes}
+        super().__init__(nodes, audit={"file_bytes_max": 65_536, **audit}, storage=storage, **SETTINGS)
         self.host = host
         self.disks = {name: self.directory / place / name for name in self.node_ids}
         self.acknowledged: set[str] = set()
@@ -113,11 +114,13 @@ class SmallDisks(LocalProcesses):
 
 
 @asynccontextmanager
-async def small_disks(nodes: int, place: str = "data", **audit: str) -> AsyncIterator[SmallDisks]:
+async def small_disks(
+    nodes: int, place: str = "data", reserve_bytes: int = RESERVE_BYTES, **audit: str
+) -> AsyncIterator[SmallDisks]:
     host = Namespace()
     try:
         host.ip("link set lo up")
-        async with SmallDisks(host, nodes, place, **audit) as cluster:
+        async with SmallDisks(host, nodes, place, reserve_bytes, **audit) as cluster:
             yield cluster
     finally:
         host.kill()
@@ -182,6 +185,25 @@ async def test_a_node_refuses_rather_than_lose_events_on_a_separate_audit_disk()
         await assert_warns_before_it_refuses(cluster, 3 * RESERVE_BYTES)
         assert (await cluster.command("audit", "archive")).returncode == 0
         assert await cluster.verify_all() == {1}
+
+
+async def test_an_audit_disk_may_be_smaller_than_the_reserve_for_the_log() -> None:
+    async with small_disks(1, "trails", StorageTable().disk_free_min_bytes, dir="trails") as cluster:
+        assert await cluster.verify_all() == {1}
+        assert "DISK_SHORT" not in cluster.log("vpn-1")
+
+
+async def test_a_node_with_a_full_disk_is_backed_up_to_another_small_one() -> None:
+    async with small_disks(1) as cluster:
+        await cluster.log_in()
+        stick = cluster.directory / "stick"
+        stick.mkdir()
+        cluster.host.run("mount", "-t", "tmpfs", "-o", "size=2m", "tmpfs", str(stick))
+        cluster.host.run("fallocate", "--length", "800KiB", f"{stick}/other")
+        cluster.fill()
+        await until(lambda: "DISK_SHORT" in cluster.log("vpn-1"), "the node has noticed", within_s=WAIT_S)
+        done = await cluster.command("snapshot", "save", f"{stick}/backup")
+        assert done.returncode == 0, done.stderr
 
 
 async def test_no_command_takes_the_reserve_of_a_node() -> None:

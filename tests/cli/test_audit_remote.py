@@ -13,6 +13,7 @@ from raftstore.audit.archive import archive_files
 from raftstore.audit.lines import is_compressed
 from raftstore.audit.read import list_files
 from raftstore.client import RequestFailed
+from raftstore.config import reserves
 from raftstore.errors import InvalidArgument, Unavailable
 from raftstore.manage.audit import trails as audit_trails
 from raftstore.node.http import audit_files
@@ -242,10 +243,13 @@ def test_the_copies_do_not_fill_the_disk(desk, monkeypatch):
     assert (result.exit_code, "Set TMPDIR" in result.stderr) == (1, True)
 
 
-def test_the_copies_leave_a_node_its_reserve(desk, monkeypatch):
-    spared_bytes = desk.cluster.config.storage.spared_bytes
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=1 << 40, free=spared_bytes))
-    for command in (("verify",), ("head",), OWNER):
+def test_the_copies_leave_a_reserve_only_where_a_node_is_installed(desk, monkeypatch, tmp_path):
+    monkeypatch.setattr(reserves, "INSTALLED", tmp_path / "installed")
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=1 << 40, free=300 << 20))
+    commands = (("verify",), ("head",), OWNER)
+    assert [desk.audit(*command).exit_code for command in commands] == [0, 0, 0]
+    reserves.INSTALLED.mkdir()
+    for command in commands:
         result = desk.audit(*command)
         assert (result.exit_code, "must stay free for a node" in result.stderr) == (1, True)
 

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import hashlib
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -39,7 +40,8 @@ def test_pointless_options_are_refused(other: tuple[str, ...], problem: str) -> 
     assert "Starting" not in result.output
 
 
-def test_the_demo_leaves_a_node_its_reserve(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_demo_leaves_a_node_its_reserve(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr("raftstore.config.reserves.INSTALLED", tmp_path)
     monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(total=1 << 40, free=330 << 20))
     result = CliRunner().invoke(main, ["demo"])
     assert (result.exit_code, "Set TMPDIR" in result.output, "Starting" in result.output) == (1, True, False)

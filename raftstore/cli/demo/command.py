@@ -22,7 +22,7 @@ from raftstore.cli.demo.wireguard import WireguardDemo
 from raftstore.cli.exits import DEGRADED, ERROR, OK, Failure
 from raftstore.cli.output import CommandConsole
 from raftstore.cli.target import strategy_option
-from raftstore.config.tables import StorageTable
+from raftstore.config.reserves import reserves_of
 from raftstore.errors import RaftstoreError
 from raftstore.system.free_space import why_no_room
 from raftstore.system.platform import require_node_platform
@@ -73,8 +73,8 @@ def demo(strategy: str, policy: str, wireguard: bool) -> None:
             raise click.UsageError("--wireguard is a separate demo, so omit --strategy and --policy.")
         if why := why_no_tunnel():
             raise Failure(f"this demo cannot run here: {why}.")
-    if why := why_no_room(Path(tempfile.gettempdir()), FILES_BYTES, StorageTable().spared_bytes):
-        raise Failure(f"{why}. Set TMPDIR to a larger file system.")
+    if shortage := why_no_room(Path(tempfile.gettempdir()), FILES_BYTES, reserves_of(None)):
+        raise Failure(f"{shortage}. Set TMPDIR to a larger file system.")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     console = CommandConsole(width=SCENE_WIDTH, highlight=False)
     started = time.monotonic()

@@ -8,6 +8,7 @@ from typing import IO, TYPE_CHECKING, NamedTuple
 
 from raftstore.audit.trail import AuditTrail
 from raftstore.config import NodeConfig
+from raftstore.config.reserves import reserves_of
 from raftstore.errors import CorruptionError, FormatError
 from raftstore.manage.backup.files import BackupFile, MemoryFile, name_of, open_backup, reporting_damage
 from raftstore.manage.cluster import Cluster
@@ -82,11 +83,12 @@ async def download_backup(
 
     FormatError then means that even the framing is unknown, so nothing proves that the download is complete.
     """
+    reserves = reserves_of(cluster.config)
     with private_file(file) as output, closing(OsFile(os.dup(output.fileno()))) as written:
         async with cluster.connect() as client:
             async for piece in _pieces(client, local, progress):
-                if problem := why_no_room(file.parent, len(piece), cluster.config.storage.spared_bytes):
-                    raise ProcedureError(f"{problem}. Save the backup on another disk.")
+                if problem := why_no_room(file.parent, len(piece), reserves):
+                    raise ProcedureError(f"{problem}. Save the backup on another disk, or send it to a pipe.")
                 output.write(piece)
             output.flush()
             saved = await _check_download(client, written, str(file), local=local)

@@ -19,15 +19,16 @@ help. `DiskState` defines what each state forbids. Why this is safe, and why the
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from raftstore.audit.growth import Growth
 from raftstore.audit.retention import delete_before_start
 from raftstore.audit.trail import AuditTrail
 from raftstore.config import ClusterConfig
+from raftstore.config.reserves import audit_reserve_bytes
 from raftstore.core.core import Core
 from raftstore.core.replica import Histogram
 from raftstore.errors import DirectoryInUseError, FormatError, StorageError, Unavailable
@@ -366,7 +367,9 @@ class Persistence:
 
     def _on_space(self, free_bytes: int) -> None:
         audit_bytes = self._runtime.audit.free_bytes
-        self.watch.on_space(free_bytes, {} if audit_bytes is None else {self._audit_directory: audit_bytes})
+        reserve_bytes = audit_reserve_bytes(self._config.storage)
+        audit = [] if audit_bytes is None else [Space(self._audit_directory, audit_bytes, reserve_bytes)]
+        self.watch.on_space(free_bytes, audit)
 
     def _on_failure(self, error: Exception) -> None:
         self._runtime.fail_soon(
@@ -407,7 +410,7 @@ class Persistence:
         expected_bytes = self._audit_growth.expected_bytes
         if free_bytes is None or expected_bytes is None:
             return {}
-        room_bytes = max(0, free_bytes - self._config.storage.disk_free_min_bytes)
+        room_bytes = max(0, free_bytes - self._audit_growth.reserve_bytes)
         return {"audit_room_bytes": room_bytes, "audit_growth_bytes": expected_bytes}
 
     # --- snapshots -------------------------------------------------------------------------------------------------
@@ -534,6 +537,14 @@ class Persistence:
         self._runtime.core.ask_step()
 
 
+class Space(NamedTuple):
+    """The free space in a directory, and how much of it the node needs to accept new sessions."""
+
+    directory: str
+    free_bytes: int
+    needed_bytes: int
+
+
 class DiskWatch:
     """Watches the disk of one node. Only the node's event loop uses it."""
 
@@ -547,7 +558,7 @@ class DiskWatch:
         self._durable = 0  # the last job that was on disk at the last poll
         self._idle_polls = 0  # consecutive polls that found pending jobs and no progress
         self._is_stalled = False
-        self._shortage: tuple[str, int] | None = None  # a directory with too little free space, and that space
+        self._shortage: Space | None = None
         self._pause_polls = 0  # how many polls must pass before the next leadership transfer
         self.free_bytes: int | None = None
         self.inode_shortage: Objection | None = None  # as `raftstore doctor` would report it
@@ -567,7 +578,7 @@ class DiskWatch:
         if state is DiskState.FINE:
             return None
         if state is DiskState.SHORT and self._shortage:
-            directory, free_bytes = self._shortage
+            directory, free_bytes, _ = self._shortage
             return f"disk space is low ({free_bytes} bytes free in {directory})"
         advice = ADVICE if RESERVE.is_exhausted else "it is too slow or hung, so check the disk and the kernel log"
         return f"{self._worker.backlog_bytes} bytes are waiting for the disk of {self._directory}; {advice}"
@@ -582,23 +593,23 @@ class DiskWatch:
             return False, f"{waiting} for more than {STALLED_AFTER_S} s"
         return True, "ok"
 
-    def on_space(self, free_bytes: int, elsewhere: Mapping[str, int] | None = None) -> None:
+    def on_space(self, free_bytes: int, elsewhere: Sequence[Space] = ()) -> None:
         """Record the free space. Reports an event when it drops below the minimum, and when it recovers.
 
-        `elsewhere` has the free space of the audit directory. The same minimum applies there, because a node that went
-        on with a full audit disk would have to leave events out.
+        `elsewhere` has the audit directory, because a node that went on with a full audit disk would have to leave
+        events out.
         """
         self.free_bytes = free_bytes
-        places = {self._directory: free_bytes, **(elsewhere or {})}
+        places = [Space(self._directory, free_bytes, self._free_bytes_min), *elsewhere]
         before = self._shortage
-        self._shortage = next((place for place in places.items() if place[1] < self._free_bytes_min), None)
+        self._shortage = next((place for place in places if place.free_bytes < place.needed_bytes), None)
         if self._shortage and not before:
-            directory, left_bytes = self._shortage
-            found = f"{directory}: {left_bytes} bytes free, but storage.disk_free_min_bytes is {self._free_bytes_min}"
+            directory, left_bytes, needed_bytes = self._shortage
+            limit = "storage.disk_free_min_bytes is" if directory == self._directory else "the audit trail needs"
+            found = f"{directory}: {left_bytes} bytes free, but {limit} {needed_bytes}"
             self._report("DISK_SHORT", f"{found}; this node refuses new sessions until you free up space")
         elif before and not self._shortage:
-            directory, _ = before
-            found = f"{directory}: {places[directory]} bytes free"
+            found = next(f"{path}: {size} bytes free" for path, size, _ in places if path == before.directory)
             self._report("DISK_SHORT_OVER", f"{found}, so this node accepts operations again")
         self._note_inodes(self._worker.free_inodes)
 

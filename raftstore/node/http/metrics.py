@@ -50,7 +50,7 @@ _LEVELS: Mapping[str, tuple[str, str]] = {
     "storage_backlog_bytes": ("raftstore_storage_backlog_bytes", "Bytes waiting to be synced to disk"),
     "disk_free_bytes": ("raftstore_disk_free_bytes", "Free space on the disk that holds the log"),
     "audit_backlog": ("raftstore_audit_backlog_events", "Audit events that are not on disk yet"),
-    "audit_room_bytes": ("raftstore_audit_room_bytes", "Free space on the audit disk, above disk_free_min_bytes"),
+    "audit_room_bytes": ("raftstore_audit_room_bytes", "Free space on the audit disk, above the node's reserve"),
     "audit_growth_bytes": ("raftstore_audit_growth_bytes", "Space that the audit trail should take in the next week"),
     "audit_durable_number": ("raftstore_audit_durable_event", "Number of the last audit event on disk"),
 }
