@@ -81,13 +81,15 @@ async def test_a_single_connection_that_has_not_asked_closes_nothing():
         assert (await site.status("vpn-1"))["fitness"] == "healthy"
 
 
-async def test_a_refused_name_closes_no_gateway_whose_script_ignores_our_exit_status():
+@pytest.mark.parametrize("name", ["John Doe", "mallory"])
+async def test_a_script_that_goes_on_after_ours_admits_no_refused_client(name):
+    """It ignores our exit status, and replaces the client's configuration. Such a client would close each gateway."""
     async with OpenVpnGateways(UDP, size=1) as site:
         script = site.directory / "my-connect"
-        script.write_text(f'#!/bin/sh\n{SCRIPTS}/client-connect "$@"\necho \'push "route 10.1.1.1"\' >>"$1"\n')
+        script.write_text(f'#!/bin/sh\n{SCRIPTS}/client-connect false "$@"\nsleep 0.5\n: >"$1"\n')
         script.chmod(0o755)
         restart_with(site, "vpn-1", script)
-        log = site.start_client(site.new_device(), "John Doe")
+        log = site.start_client(site.new_device(), name)
         await until(lambda: re.search("AUTH_FAILED|Sequence Completed", log.read_text()), "the login has ended")
         assert "AUTH_FAILED" in log.read_text()
 
