@@ -11,6 +11,7 @@ from raftstore.gateway import engine, health, installed, reconciler
 from raftstore.host import dispatch
 from raftstore.node import gateway_api
 from raftstore.protocol.gateway_names import ASLEEP, NOWHERE
+from raftstore.status import DroppedPacket
 from raftstore.testing.waiting import until
 from tests.support.data_path import (
     TIMING,
@@ -219,6 +220,18 @@ async def test_the_status_prefers_the_clients_that_are_in_use(monkeypatch: pytes
         assert paths[0].node.status()["clients"].keys() == {in_use, new}
         monkeypatch.setattr(engine, "SHOWN_MAX", 1)
         assert paths[0].node.status()["clients"].keys() == {in_use}
+
+
+async def test_the_status_of_a_crowd_has_the_client_that_gets_nowhere(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(engine, "SHOWN_MAX", 1)
+    async with gateways(1) as paths:
+        refused, content = names = names_for(paths, "vpn-1", 2)
+        await serve(paths, *names)
+        notes = {name: client.notes for name, client in paths[0].installed.items()}
+        last = DroppedPacket(at=9_000, destination="10.0.0.20:22/tcp", cause="access_list")
+        notes[refused] |= {"arrived_at": 1_000, "last_handshake": 8_900, "last_dropped": last}
+        notes[content] |= {"arrived_at": 1_000, "last_handshake": 8_990}
+        assert paths[0].node.status()["clients"].keys() == {refused}
 
 
 # --- faults ----------------------------------------------------------------------------------------------------------
