@@ -132,13 +132,15 @@ class Device:
         """Return whether the device has our key."""
         return run("wg", "show", self.name, "public-key").strip() == self.public_key
 
-    def restore_link(self, link: Link, *, alias: str, mtu: int) -> list[str]:
-        """Set this alias and MTU on the device, whose current state is `link`. Returns what was changed."""
+    def restore_link(self, link: Link, *, alias: str, mtu: int, group: int) -> list[str]:
+        """Set this alias, MTU and group on the device, whose current state is `link`. Returns what was changed."""
         changes = {}
         if link.alias != alias:
             changes["alias"] = alias
         if link.mtu != mtu:
             changes["mtu"] = str(mtu)
+        if link.group != group:
+            changes["group"] = str(group)
         for what, value in changes.items():
             run("ip", "link", "set", "dev", self.name, what, value)
         return [f"the {what} {value} of {self.name}" for what, value in changes.items()]

@@ -2,6 +2,9 @@
 
 The table is named after the device, so that two gateways can share a machine. No other table is touched.
 
+A saved ruleset can bring the table back long after the gateway is gone. So its rules also ask for the device group
+`NAT_GROUP`, and ignore a later device of the same name.
+
 In `floating` mode, packets that leave through `outer` get the virtual IP as their source. The other end of a connection
 then sees the same address after a failover, and its replies follow the virtual IP. The rule is the same on all
 gateways, so nothing has to change during a takeover. A cloud may drop such packets from a previous holder that still
@@ -30,6 +33,8 @@ from raftstore.wireguard.kernel.fallback_routes import site_addresses
 from raftstore.wireguard.kernel.findings import Finding, Impact
 from raftstore.wireguard.kernel.state import MARK, Address, Link, Network
 from raftstore.wireguard.kernel.stranded_flows import forget_stranded_flows
+
+NAT_GROUP = MARK
 
 _FAMILIES = {4: "ip", 6: "ip6"}
 _UNPRIVILEGED_PORTS = range(1024, 65_536)
@@ -150,6 +155,7 @@ def _chain(name: str, kind: str, rules: list[str]) -> str:
 def _translations(settings: WireguardTable, gateways: Collection[Address], probes: Collection[Address]) -> list[str]:
     rules = [
         f'iifname != "{settings.device}" return',
+        f"iifgroup != {NAT_GROUP} return",
         f'oifname "{settings.device}" return',
         # In this hook, packets encrypted by kernel WireGuard also appear to come from its device.
         "fib saddr type local return",
@@ -203,7 +209,8 @@ def _between_clients(settings: WireguardTable) -> str:
     A new holder gets its clients one by one. A packet for a client that has not arrived yet leaves through `inner`, and
     is translated. Without the zone, all later packets of that connection would be translated too.
     """
-    return f'iifname "{settings.device}" fib daddr oifname "{settings.device}" ct zone set {MARK}'
+    tunnel = settings.device
+    return f'iifname "{tunnel}" iifgroup {NAT_GROUP} fib daddr oifname "{tunnel}" ct zone set {MARK}'
 
 
 def _ports_without(port: int) -> str:

@@ -5,6 +5,7 @@
 
 import socket
 import struct
+import sys
 from collections.abc import Iterable, Sequence
 from ipaddress import (
     IPv4Interface,
@@ -39,6 +40,7 @@ _IFF_RUNNING = 0x40
 _RTM_GETLINK = 18
 _IFLA_LINKINFO = 18
 _IFLA_IFALIAS = 20
+_IFLA_GROUP = 27
 _IFLA_CARRIER = 33
 _INFO_KIND = 1
 _INFO_SLAVE_KIND = 4
@@ -60,6 +62,7 @@ class Link(NamedTuple):
     is_port: bool  # of a bridge or a bond, in which case its packets count as the master's
     addresses: tuple[IPv4Interface | IPv6Interface, ...]  # excluding the IPv6 link-local ones, which the kernel assigns
     has_carrier: bool = True  # A tun device has one while a process is attached to it, even if it is down.
+    group: int = 0
 
 
 class _Details(NamedTuple):
@@ -67,6 +70,7 @@ class _Details(NamedTuple):
     kind: str
     kind_of_master: str
     has_carrier: bool
+    group: int
 
 
 class RoutingRule(NamedTuple):
@@ -97,6 +101,7 @@ def links() -> dict[str, Link]:
             has_arp={"NOARP", "LOOPBACK"}.isdisjoint(entry["flags"]),
             addresses=tuple(address for address in addresses if address.version == 4 or not address.is_link_local),
             has_carrier=details.has_carrier,
+            group=details.group,
         )
     return found
 
@@ -114,7 +119,9 @@ def _details() -> dict[int, _Details]:
             texts = (attributes.get(_IFLA_IFALIAS, b""), info.get(_INFO_KIND, b""), info.get(_INFO_SLAVE_KIND, b""))
             (number,) = _LINK.unpack_from(message)
             alias, kind, kind_of_master = (text.rstrip(b"\0").decode(errors="replace") for text in texts)
-            found[number] = _Details(alias, kind, kind_of_master, has_carrier=attributes.get(_IFLA_CARRIER) != b"\0")
+            has_carrier = attributes.get(_IFLA_CARRIER) != b"\0"
+            group = int.from_bytes(attributes.get(_IFLA_GROUP, b""), sys.byteorder)
+            found[number] = _Details(alias, kind, kind_of_master, has_carrier, group)
     except OSError as problem:
         raise NotReadyYet(f"cannot list the network devices: {problem}") from None
     return found

@@ -13,7 +13,8 @@ from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients.client_file import configuration
 from raftstore.wireguard.clients.keys import new_key, public_key
 from raftstore.wireguard.kernel import masquerade
-from raftstore.wireguard.kernel.masquerade import check_masquerade, restore_masquerade
+from raftstore.wireguard.kernel.masquerade import NAT_GROUP, check_masquerade, restore_masquerade
+from raftstore.wireguard.kernel.removal import removal_steps
 from tests.wireguard.rig import sh
 
 pytestmark = pytest.mark.real_clock
@@ -25,6 +26,7 @@ FAR = ("203.0.113.50", "fd01::50")
 
 def restore(gateway, **keys):
     settings = replace(gateway.settings, **{"masquerade": True, **keys})
+    gateway.sh(f"ip link set wg0 group {NAT_GROUP}")
     return gateway.host.inside(lambda: restore_masquerade(settings, ()))
 
 
@@ -96,6 +98,37 @@ def test_a_saved_table_loads_even_before_its_devices_exist(lone, monkeypatch, ke
     for host in (gateway.host, lone.net.inside):
         host.run("nft", "-f", "-", text=f"flush ruleset\n{saved}")
         assert sh(host, "nft list ruleset") == saved
+
+
+@pytest.mark.parametrize("mode", ["shared", "floating"])
+def test_a_saved_table_ignores_a_later_device_of_the_same_name(lone, mode):
+    gateway, client = lone.first, lone.net.near
+    gateway.start(masquerade=True, mode=mode)
+    saved = gateway.sh("nft list ruleset")
+    gateway.end_process()
+    gateway.host.inside(lambda: [step.take() for step in removal_steps(gateway.settings, "vpn-1", {})])
+    gateway.host.run("nft", "-f", "-", text=saved)
+    gateway.sh(f"ip link add wg0 up type veth peer name to_server netns {client.pid}")
+    gateway.sh("ip address add 172.16.7.1/24 dev wg0; echo 1 > /proc/sys/net/ipv4/ip_forward")
+    sh(client, "ip link set to_server up; ip address add 172.16.7.2/24 dev to_server")
+    sh(client, f"ip route add {INSIDE[0]} via 172.16.7.1")
+    sh(lone.net.inside, f"ip route add 172.16.7.0/24 via {OWN['inner'][0]}")
+    assert source_seen(client, "172.16.7.2", lone.net.inside, INSIDE[0])[0] == "172.16.7.2"
+
+
+def test_nat_works_again_after_the_device_has_left_its_group(lone):
+    gateway = lone.first
+    gateway.start(masquerade=True)
+    user = lone.user(lone.net.near)
+    gateway.sh("ip link set wg0 group 7")
+    gateway.restore()
+    assert source_seen(lone.net.near, user.addresses[0], lone.net.inside, INSIDE[0])[0] == OWN["inner"][0]
+
+
+def test_a_gateway_without_nat_leaves_the_group_of_its_device_alone(lone):
+    lone.first.sh("ip link set wg0 group 7")
+    lone.first.start()
+    assert " group 7 " in lone.first.sh("ip link show wg0")
 
 
 def test_nft_is_needed_only_for_masquerade(lone, monkeypatch):
