@@ -24,6 +24,7 @@ from raftstore.gate.order import USES, show_filters
 from raftstore.install.machine import locked
 from raftstore.system.programs import run, which
 from raftstore.system.steps import PlannedStep
+from raftstore.wireguard.kernel.drop_counter import counter_pin_name
 from raftstore.wireguard.kernel.gate_filters import gated_devices
 
 
@@ -69,6 +70,7 @@ class GateRemains:
         programs = [path for path in self._pin.parent.glob(f"{self._pin.name}-*") if program.fullmatch(path.name)]
         # The deadline of a node with an id such as "vpn-tunnel" looks like a program of "vpn", but it has a lock.
         left = [path for path in programs if not _lock_of(path).exists()]
+        left.append(self._pin.with_name(counter_pin_name(self._node_id)))
         return [path for path in (*left, self._pin, _lock_of(self._pin)) if os.path.exists(path)]
 
 

@@ -16,6 +16,7 @@ from raftstore.gate.links import tcx_programs
 from raftstore.install import InstallError, uninstall
 from raftstore.install.machine import Machine
 from raftstore.install.uninstalling import clear_kernel
+from raftstore.system import bpf
 from raftstore.system.clock import SystemClock
 from raftstore.system.programs import CommandError, which
 from raftstore.testing.network import CLIENTS, PORT, SHARED
@@ -104,6 +105,17 @@ def test_the_kernel_is_restored_and_no_peer_outlives_the_gate(gateway, mode, add
     ]
     assert everything(gateway) == before
     assert clear(gateway, gateway.settings, sysctls) == []
+
+
+@pytest.mark.parametrize("name", ["raftstore-vpn-1-rules", "raftstore-vpn-1+drops"])
+def test_the_pin_of_a_process_that_was_killed_while_it_attached_a_filter_is_removed(gateway, name):
+    before = everything(gateway)
+    open_gate(gateway)
+    program = bpf.load_filter(bpf.assemble("mov r0 -1\n exit"))
+    gateway.host.inside(lambda: bpf.pin(program, f"/sys/fs/bpf/{name}"))
+    os.close(program)
+    clear(gateway)
+    assert everything(gateway) == before
 
 
 def test_a_foreign_device_and_address_are_kept(gateway):

@@ -31,7 +31,7 @@ class DropCounter:
     def __init__(self, tunnel: str, node_id: str) -> None:
         self._tunnel = tunnel
         self._node_id = node_id
-        self._pin_name = f"raftstore-{node_id}+drops"  # `tc` shows it. No gate can have this name.
+        self._pin_name = counter_pin_name(node_id)
         self._bpffs: str | None = None
         self._attached: Reach | None = None
         self._logged: str | None = None  # why the filter could not be attached, as last logged
@@ -63,6 +63,11 @@ class DropCounter:
         """Return how many packets all the tunnel's filters have dropped. Any thread may call this."""
         qdiscs = json.loads(run("tc", "-json", "-statistics", "qdisc", "show", "dev", self._tunnel))
         return sum(qdisc["drops"] for qdisc in qdiscs if qdisc["kind"] == "clsact")
+
+
+def counter_pin_name(node_id: str) -> str:
+    """Return the name under which the filter is briefly pinned. `tc` shows it, and no gate can have it."""
+    return f"raftstore-{node_id}+drops"
 
 
 def reach_of_all(allowed: Collection[Network]) -> Reach:
