@@ -93,3 +93,6 @@ def test_an_access_list_holds_through_an_upgrade_and_a_rollback(last_release, ne
         until(lambda: reached_ports(network) == {FIRST}, "the guest has its first list again")
         check_enforced(cluster, network, PRESENT, FIRST)
         assert "DROPPED" not in cluster.run(PRESENT, "wireguard", "list")
+
+        cluster.replace(PRESENT, REPLACED)  # That filter is still there, and must not come back to life.
+        check_enforced(cluster, network, PRESENT, FIRST)
