@@ -16,6 +16,7 @@ from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients.keys import new_key, public_key
 from raftstore.wireguard.kernel import routes
 from raftstore.wireguard.kernel.absent_clients import AbsencePlan
+from raftstore.wireguard.kernel.masquerade import NAT_GROUP
 from raftstore.wireguard.kernel.neighbours import ANSWERS, ARP, ARP_LAYOUT, ASKS, BROADCAST, arp
 from tests.support.effort import BUSY_TIMING
 from tests.wireguard.host_checks import NEAR, is_answered
@@ -165,6 +166,7 @@ def test_with_nat_a_client_reaches_a_standby_that_has_joined_later(site, monkeyp
     )
     user = site.user(client)
     holder.path._path._settings = replace(holder.settings, mode="floating", address=SHARED[version], masquerade=True)
+    holder.sh(f"ip link set wg0 group {NAT_GROUP}")
     client.run("wg", "set", "wg0", "peer", user.entry.server_key, "allowed-ips", "0.0.0.0/0,::/0")
     client.run("ip", "route", "add", standby, "dev", "wg0")
     holder.members = ["127.0.0.1:7400", place]
