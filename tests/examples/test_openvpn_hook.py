@@ -358,12 +358,12 @@ def test_a_release_that_spares_logins_stops_every_other_connection(machine: Mach
     assert connection not in instance.more_rows
 
 
-@pytest.mark.parametrize("transport_id", ["tun0-7", "4000"])
-def test_no_login_is_spared_if_the_binding_could_be_any(machine: Machine, transport_id: str) -> None:
+@pytest.mark.parametrize(("transport_id", "remote"), [("tun0-7", "192.0.2.7:4000"), ("4000", "")])
+def test_no_login_is_spared_that_could_be_the_bindings(machine: Machine, transport_id: str, remote: str) -> None:
     """A site's own connect script need not name its connection by the start time."""
     instance = machine.openvpn("")
     instance.more_rows = [row("alice", 1, since=60, virtual="")]
-    assert machine.failure("release", alice(transport_id, spare_logins=True)) is None
+    assert machine.failure("release", alice(transport_id, remote, spare_logins=True)) is None
     assert not instance.more_rows
 
 
