@@ -35,7 +35,7 @@ def causes_in(views):
 class Scripted:
     """A cluster that gives these answers in turn, and then repeats the last one."""
 
-    config = SimpleNamespace(nodes=(), wireguard=None, ca_path=Path("/nonexistent/ca.pem"))
+    config = SimpleNamespace(nodes=(), node_ids=(), wireguard=None, ca_path=Path("/nonexistent/ca.pem"))
 
     def __init__(self, *rounds):
         self._rounds = rounds

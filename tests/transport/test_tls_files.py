@@ -34,7 +34,7 @@ from raftstore.transport.tls import (
 )
 from tests.support.links import CLUSTER, Pki
 
-BEGAN = {"notBefore": "Dec 20 10:00:00 2026 GMT"}
+BEGAN = {"notBefore": "Dec 20 10:00:00 2026 GMT", "notAfter": "Dec 20 10:00:00 2126 GMT"}
 NOBODY = None
 
 

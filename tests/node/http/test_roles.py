@@ -14,7 +14,7 @@ import pytest
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from raftstore.client import Client, Forbidden, NoAnswer
+from raftstore.client import Client, Forbidden
 from raftstore.config import Address, ApiEndpoint
 from raftstore.errors import Rejected, Unavailable
 from raftstore.node.http import audit_stream, openapi, server
@@ -301,7 +301,7 @@ def test_revoking_a_certificate_disconnects_its_holder(
                 await until(lambda: node.readers == 1)
                 await operator.status()
                 (tmp_path / "revoked").write_text("reader\n")
-                with pytest.raises(NoAnswer):
+                with pytest.raises(Forbidden, match="this certificate is revoked"):
                     await asyncio.wait_for(stream, WAIT_S)
                 with pytest.raises(Forbidden, match=r"this certificate is revoked: .* all certificates of reader"):
                     await reader.status()
