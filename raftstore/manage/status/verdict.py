@@ -13,8 +13,8 @@ from raftstore.manage.certificates.unenforced import about_unenforced
 from raftstore.manage.cluster import OPERATOR
 from raftstore.manage.errors import CHECK_DNS, USE_OWN_RELEASE
 from raftstore.manage.starting import runs_as_services, service_start
-from raftstore.manage.status.callers import about_due_callers
 from raftstore.manage.status.audit_space import about_audit_space
+from raftstore.manage.status.callers import about_due_callers
 from raftstore.manage.status.causes import Cause, Condition, condition_of
 from raftstore.manage.status.conntrack import about_full_owners, about_full_standbys
 from raftstore.manage.status.drained_nodes import drained_standbys, drained_survivors

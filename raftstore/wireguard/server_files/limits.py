@@ -3,8 +3,9 @@
 They are loaded before the device comes up, so no packet precedes them, and the server does not start without them.
 
 An operator may save them with the whole ruleset, which then comes back at each boot. So once the device is up, it joins
-a device group, and the rules ignore every other device of that name, such as a gateway's. Sets are declared with
-`typeof`, because nftables 1.0 crashes on those that later releases declare with `type`.
+a device group, and the rules ignore every other device of that name, such as a gateway's. A failed start leaves
+them behind before that step, so they always ignore the group of a gateway's device. Sets are declared with `typeof`,
+because nftables 1.0 crashes on those that later releases declare with `type`.
 
 The rules are terse, because wg-quick is slow to read them. A file or comments would load faster, but an export is one
 file, and `wg-quick save` drops its comments.
@@ -21,6 +22,7 @@ from raftstore.wireguard.clients.access import ICMP, PORT_PROTOCOLS, AccessRule,
 from raftstore.wireguard.clients.long_lines import list_lines
 from raftstore.wireguard.clients.metadata import DNS_AND_NTP, blocked_services
 from raftstore.wireguard.clients.reach import common_destinations, reachable_dns
+from raftstore.wireguard.kernel.state import MARK
 from raftstore.wireguard.server_files.model import ServerPeer
 
 LIMITS_TABLE = "inet limits-%i"  # wg-quick replaces %i with the device name.
@@ -49,7 +51,7 @@ def limit_hooks(gateways: WireguardTable, entries: Mapping[str, bytes], peers: S
     if restricted := [peer for peer in peers if peer.allow]:
         yield from _access_lists(restricted, list(map(ip_network, gateways.clients)), reachable_dns(gateways, entries))
     yield _add("chain", "prerouting { type filter hook prerouting priority raw; }")
-    yield _add("rule", 'prerouting iifname "%i" jump tunnel')
+    yield _add("rule", f'prerouting iifname "%i" iifgroup != {MARK} jump tunnel')
     others = f"insert rule {LIMITS_TABLE} prerouting iifgroup != {_GROUP} accept"
     yield f"PostUp = ip link set dev %i group {_GROUP} && nft '{others}'"
     yield f"PostDown = nft '{removal}'"

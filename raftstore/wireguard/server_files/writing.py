@@ -9,7 +9,7 @@ from raftstore.config.wireguard import tunnel_interfaces
 from raftstore.wireguard.clients.long_lines import list_lines
 from raftstore.wireguard.clients.reach import enforced_networks
 from raftstore.wireguard.server_files.dates import date_comments
-from raftstore.wireguard.server_files.limits import LIMITS_TABLE, limit_hooks
+from raftstore.wireguard.server_files.limits import limit_hooks
 from raftstore.wireguard.server_files.model import ServerPeer
 from raftstore.wireguard.server_files.peer_names import own_comment
 from raftstore.wireguard.server_files.restrictions import limit_comments, list_comments
@@ -39,8 +39,6 @@ def _head(gateways: WireguardTable) -> Iterator[str]:
     yield f"# Written by `raftstore wireguard export`. Clients send to {gateways.public_endpoint}."
     yield "# Stop the gateways before you start this server, and point that address at it."
     yield "# It needs wg-quick and nftables, which limit what clients reach. Restart it after `nft flush ruleset`."
-    leftover = LIMITS_TABLE.replace("%i", gateways.device)
-    yield f"# If it fails to start, run `nft delete table {leftover}` before a gateway takes its place."
     if gateways.endpoint:
         endpoint = Address.parse(gateways.endpoint)
         yield f"# ENDPOINT {endpoint.host if endpoint.port == gateways.port else endpoint}"

@@ -125,10 +125,11 @@ def test_nat_works_again_after_the_device_has_left_its_group(lone):
     assert source_seen(lone.net.near, user.addresses[0], lone.net.inside, INSIDE[0])[0] == OWN["inner"][0]
 
 
-def test_a_gateway_without_nat_leaves_the_group_of_its_device_alone(lone):
-    lone.first.sh("ip link set wg0 group 7")
+@pytest.mark.parametrize(("before", "after"), [(7, 7), (0, NAT_GROUP)])
+def test_a_gateway_without_nat_changes_only_the_default_group_of_its_device(lone, before, after):
+    lone.first.sh(f"ip link set wg0 group {before}")
     lone.first.start()
-    assert " group 7 " in lone.first.sh("ip link show wg0")
+    assert f" group {after} " in lone.first.sh("ip link show wg0")
 
 
 def test_nft_is_needed_only_for_masquerade(lone, monkeypatch):

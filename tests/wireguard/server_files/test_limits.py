@@ -8,12 +8,14 @@ import pytest
 
 from jepsen_like.tunnel.user import received, udp, why_no_laboratory
 from raftstore.config import WireguardTable
+from raftstore.system.programs import CommandError
 from raftstore.testing.devices import make_device
 from raftstore.testing.network import GatewayNetwork
 from raftstore.testing.waiting import wait_until
 from raftstore.wireguard.clients.client_file import configuration
 from raftstore.wireguard.clients.file_settings import NETWORKS
 from raftstore.wireguard.clients.keys import public_key
+from raftstore.wireguard.kernel.state import MARK
 from raftstore.wireguard.server_files.model import ServerPeer
 from raftstore.wireguard.server_files.writing import wg_quick_file
 from tests.wireguard.rig import sh
@@ -141,3 +143,15 @@ def test_a_saved_ruleset_loads_and_limits_only_the_plain_server(server):
     device.remove()
     server.start(("10.0.0.20:22/udp",))
     assert server.reached() == {DNS, SSH}
+
+
+def test_the_rules_of_a_failed_start_ignore_a_gateway(server):
+    """wg-quick runs no `PostDown` line then."""
+    with pytest.raises(CommandError, match="wg-quick up"), udp(server.host, "0.0.0.0", GATEWAYS.port):
+        server.start(GUEST)
+    assert "limits-wg0" in sh(server.host, "nft list tables")
+    make_device(server.host)
+    sh(server.host, f"wg-quick strip {server.file} | wg setconf wg0 /dev/stdin")
+    server.host.ip("address add 10.8.0.1/24 dev wg0", f"link set wg0 up group {MARK}", "route add fd00:8::/64 dev wg0")
+    server.connect()
+    assert server.reached() == PLACES
