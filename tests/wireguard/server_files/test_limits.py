@@ -147,8 +147,11 @@ def test_a_saved_ruleset_loads_and_limits_only_the_plain_server(server):
 
 def test_the_rules_of_a_failed_start_ignore_a_gateway(server):
     """wg-quick runs no `PostDown` line then."""
-    with pytest.raises(CommandError, match="wg-quick up"), udp(server.host, "0.0.0.0", GATEWAYS.port):
-        server.start(GUEST)
+    server.start(GUEST)
+    server.wg_quick("down")
+    server.file.write_text(server.file.read_text().replace("\nPostUp", "\nPostUp = false\nPostUp", 1))
+    with pytest.raises(CommandError, match="wg-quick up"):
+        server.wg_quick("up")
     assert "limits-wg0" in sh(server.host, "nft list tables")
     make_device(server.host)
     sh(server.host, f"wg-quick strip {server.file} | wg setconf wg0 /dev/stdin")
