@@ -80,9 +80,7 @@ class Admission:
         self._deadline = deadline
         self._lifecycle = lifecycle
         self._has_instances = False  # whether the program declares that word
-        self._copies: list[
-            Copy
-        ] = []  # of the packaged scripts. It is replaced as a whole, because any thread reads it.
+        self._copies: list[Copy] = []  # of the packaged scripts. Any thread reads it, so it is only replaced.
         self._has_started_unsafe = False  # whether the hook was too old then to declare its words
         self._output = b""
         self._instances: dict[str, Instance] | None = None
