@@ -61,4 +61,4 @@ def test_openvpn_refuses_a_client_whose_name_is_not_a_valid_session_id(name: str
     script, answer = EXAMPLES / "openvpn" / "client-connect", tmp_path / "answer"
     environment = {"PATH": "/usr/bin:/bin", "common_name": name, "client_connect_deferred_file": str(answer)}
     assert subprocess.run([str(script)], check=False, env=environment).returncode == 1
-    assert not answer.exists()
+    assert answer.read_text() == "2\n", "a script that ignores the exit status leaves the client waiting"
