@@ -64,7 +64,7 @@ EXEMPT = {  # patterns for the end of a name, by reason
         *("node.http.*", "transport.*", "limits.api_*", "callback_threads.*", "pinned_disk.*", "FILE_THREADS_MAX"),
         *("health_port.*", "audit.retention.*", "audit.gzip_blocks.*"),
     ),
-    "It is the threshold of a warning, which refuses nothing.": ("inodes.*", "LOSSES_NAMED_MAX"),
+    "It is the threshold of a warning, which refuses nothing.": ("inodes.*", "audit.growth.*", "LOSSES_NAMED_MAX"),
     "It limits a tool that reads files, and not the node.": (
         *("audit.verify.*", "audit.search.*", "audit.heads.*", "audit.read.*"),
         *("audit.lines.LINE_BYTES_MAX", "audit.lines.BRACKETS_MAX", "storage.inspect.*"),
