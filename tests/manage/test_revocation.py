@@ -215,7 +215,7 @@ async def test_revocations_survive_a_restore_and_a_recovery_and_reach_a_new_disk
 
 async def test_a_new_member_with_a_revoked_name_joins_and_refuses_the_others(running):
     async with running(1) as site:
-        await manage.revoke_certificates(site.cluster, ["alice", "vpn-2"])
+        await manage.revoke_certificates(site.cluster, ["alice", "vpn-2"], issued_elsewhere=True)
         (site.here / "revoked").unlink()  # as if the command had been run on another machine
         peer, api = free_ports(2)
         with (site.here / "cluster.conf").open("a") as file:
