@@ -47,6 +47,7 @@ when it applies that end, or a snapshot that may cover one (`Replica.early_ends`
   the leader hands over before that (leadership.py).
 - Once a leaseholder's new process has joined, the previous process's lease is never ended early. So the new one first
   waits for that early end, for up to three short leases.
+- A lease that a resume has restarted is never ended early, so after a full restart no new process waits to join.
 - If all disks stall, nodes serve until their logged leases expire. A node that has just installed a snapshot has no
   logged lease, and stops.
 - raftstore/gateway/deadline.py says how the gate follows the short lease while a client is leaving the data path.
@@ -352,4 +353,6 @@ class ShortLease:
             return True  # This replica does not know yet.
         machine = core.replica.machine
         previous = machine.nodes.get(core.node_id)
-        return previous is not None and previous.lease_index > 0 and previous.lease_until_ms > machine.clock_ms
+        if previous is None or not previous.lease_index:
+            return False
+        return previous.lease_until_ms > max(machine.clock_ms, previous.firm_until_ms)

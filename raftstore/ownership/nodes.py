@@ -33,7 +33,7 @@ from raftstore.ownership.batches import INCARNATION_MAX
 from raftstore.ownership.frozen_map import with_changes
 from raftstore.ownership.records import NodeRecord, Op, Result, is_lost, lease_length_ms, params_of
 from raftstore.ownership.table_room import has_reserve, room_needed
-from raftstore.protocol.ops import NUMBER_AT, SEQ_AT, TABLE_ENTRIES_MAX, TABLE_RESERVE
+from raftstore.protocol.ops import NUMBER_AT, NUMBER_MAX, SEQ_AT, TABLE_ENTRIES_MAX, TABLE_RESERVE
 from raftstore.types import Reason, Table
 
 if TYPE_CHECKING:
@@ -47,6 +47,8 @@ FORMER_INCARNATIONS_MAX = 16
 FORMER_CLUSTER = INCARNATION_MAX
 
 LOSSES_LEVEL = 4  # For replay only: below this level, only the sweep ended the "terminate" sessions of a lost node.
+FIRM_RESUME_LEVEL = 6  # Below this level, a lease that a resume has restarted can end early.
+UNTIL_RENEWED = NUMBER_MAX  # as `firm_until_ms`: the current lease is firm, and the next one is not
 
 _OK: Result = (None, None)
 
@@ -65,7 +67,7 @@ def join(step: Step, node: NodeRecord | None, node_id: str, incarnation: int, op
             return step.refuse(op, Reason.LIMIT_EXCEEDED)
         joined = NodeRecord(node_id, incarnation, until_ms, 0, False, False, ())
     elif node.incarnation == incarnation:
-        joined = node._replace(lease_until_ms=max(node.lease_until_ms, until_ms))
+        joined = node._replace(lease_until_ms=max(node.lease_until_ms, until_ms), firm_until_ms=_still_firm_ms(node))
     else:
         previous = (*node.former, node.incarnation)[-FORMER_INCARNATIONS_MAX:]
         # The process that is being replaced may act until its lease expires, and those before it until the fence. If it
@@ -89,9 +91,17 @@ def renew_lease(step: Step, actor: NodeRecord, op: Op) -> Result:
     """
     until_ms = max(actor.lease_until_ms, step.now_ms + lease_length_ms(step.machine.params))
     step.nodes[actor.node_id] = actor._replace(
-        lease_until_ms=until_ms, lease_index=_lease_index(step), lost_index=_lost_index(step, actor)
+        lease_until_ms=until_ms,
+        lease_index=_lease_index(step),
+        firm_until_ms=_still_firm_ms(actor),
+        lost_index=_lost_index(step, actor),
     )
     return _OK
+
+
+def _still_firm_ms(node: NodeRecord) -> int:
+    """Return the `firm_until_ms` of a node that renews its lease."""
+    return 0 if node.firm_until_ms == UNTIL_RENEWED else node.firm_until_ms
 
 
 def _lost_index(step: Step, node: NodeRecord | None) -> int:
@@ -163,6 +173,19 @@ def keep_leases_firm(step: Step, before: ClusterMap | None, after: ClusterMap) -
             step.nodes[node_id] = node._replace(firm_until_ms=node.lease_until_ms)
         else:
             step.nodes[node_id] = node._replace(lease_index=0, firm_until_ms=0)
+
+
+def keep_restarted_leases_firm(step: Step) -> None:
+    """Let each lease that a resume has restarted run out, so that its node has that long to come back.
+
+    The node may have last values on its disk, which a takeover would lose. A process that renews is running, so its
+    next lease can end early again. A firm time from a change of the map stays as it is, because "never two" needs it.
+    """
+    if step.machine.level < FIRM_RESUME_LEVEL:
+        return
+    for node_id, node in step.nodes.items():
+        if node.lease_index and node.firm_until_ms <= step.now_ms < node.lease_until_ms:
+            step.nodes[node_id] = node._replace(firm_until_ms=UNTIL_RENEWED)
 
 
 def _short_lease_terms(cluster_map: ClusterMap) -> tuple[object, ...]:
@@ -250,7 +273,9 @@ def rearm(nodes: dict[str, NodeRecord], before_ms: int, now_ms: int, lease_ms: i
     """
 
     def again(until_ms: int) -> int:
-        return until_ms if until_ms <= before_ms else now_ms + max(lease_ms, until_ms - before_ms)
+        if until_ms <= before_ms or until_ms == UNTIL_RENEWED:
+            return until_ms
+        return now_ms + max(lease_ms, until_ms - before_ms)
 
     for node_id, node in nodes.items():
         nodes[node_id] = node._replace(

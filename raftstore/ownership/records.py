@@ -189,7 +189,7 @@ class NodeRecord(NamedTuple):
     former: tuple[int, ...]  # the incarnations of the last few older processes, newest last
     # These two are 0 in a cluster without a short lease, and then a packed record ends before them.
     lease_index: int = 0  # the entry that granted the lease, while that lease can be ended early
-    firm_until_ms: int = 0  # No lease is ended early before this, because the node may be using an older cluster map.
+    firm_until_ms: int = 0  # No lease is ended early before this, after a new cluster map or a resume (`nodes.py`).
     lost_index: int = 0  # the last entry that recorded a loss of the node (`nodes.py`), or 0
 
 

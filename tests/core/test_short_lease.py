@@ -139,6 +139,40 @@ def test_a_quick_restart_waits_for_the_short_lease_of_the_previous_process_only(
     assert least_left_ms(world, others, 1_000) > RESERVE_MS
 
 
+def after_a_full_restart():
+    """Return a world in which all nodes have crashed, the node that is still down, and the two that serve again."""
+    world = settled_world(1)
+    late, others = one_and_others(world, is_leader=False)
+    for node in world.nodes.values():
+        node.crash()
+    world.run(2 * LOGGED_MS)
+    for node in others:
+        node.restart()
+    assert world.run_until(lambda: all(node.cor.lease.is_held for node in others))
+    return world, late, others
+
+
+def test_after_a_full_restart_a_missing_node_keeps_its_logged_lease():
+    world, late, others = after_a_full_restart()
+    assert LOGGED_MS - SHORT_MS < ms_until_gone(world, late, others[0]) < LOGGED_MS + SHORT_MS
+    assert early_ends(world) == []
+
+
+def test_after_a_full_restart_a_node_does_not_wait_for_an_early_end_before_it_joins():
+    world, late, _ = after_a_full_restart()
+    late.restart()
+    assert world.run_until(lambda: late.cor.lease.is_held, SHORT_MS)
+
+
+def test_after_a_full_restart_the_lease_of_a_new_process_can_end_early():
+    world, late, _ = after_a_full_restart()
+    late.restart()
+    assert world.run_until(lambda: late.cor.lease.is_held)
+    late.crash()
+    world.run(2 * SHORT_MS)
+    assert early_ends(world) == [("end_lease", late.node_id)]
+
+
 def test_a_voter_that_has_restarted_soon_promises_again():
     world = settled_world(1)
     restarted, others = one_and_others(world, is_leader=False)

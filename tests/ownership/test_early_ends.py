@@ -71,6 +71,47 @@ def test_a_jump_of_cluster_time_does_not_end_the_firm_time(short):
     assert short.do("b", ops.end_lease, "a", lease_of(short))[0] == "OWNER_STILL_LIVE"
 
 
+def resumed(driver, level=6):
+    driver.change_map(level=level, short_lease_ms=500)
+    driver.batch(jump=20_000)
+    driver.now_ms = driver.machine.clock_ms
+
+
+@pytest.mark.parametrize(("level", "answer"), [(5, "OK"), (6, "OWNER_STILL_LIVE")])
+def test_from_level_6_on_a_restarted_lease_lasts_its_full_length(short, level, answer):
+    resumed(short, level)
+    short.pass_ms(LEASE_MS - 1, alive="b")
+    assert short.do("b", ops.end_lease, "a", lease_of(short))[0] == answer
+
+
+def test_a_restarted_lease_expires(short):
+    resumed(short)
+    resumed(short)
+    assert restore(chunks_of(short.machine)).nodes == short.machine.nodes
+    short.pass_ms(LEASE_MS, alive="b")
+    assert short.do("b", ops.failover, "s", 1, B1)[0] == "OK"
+
+
+@pytest.mark.parametrize("resumes", [1, 2])
+@pytest.mark.parametrize("renewal", [ops.renew_lease, ops.join], ids=["renewal", "join"])
+def test_the_lease_after_a_restarted_one_can_end_early(short, renewal, resumes):
+    for _ in range(resumes):
+        resumed(short)
+    assert short.do("a", renewal)[0] == "OK"
+    assert short.do("b", ops.end_lease, "a", lease_of(short))[0] == "OK"
+
+
+@pytest.mark.parametrize("is_map_first", [False, True])
+def test_a_renewal_after_a_resume_does_not_end_the_firm_time_of_a_new_map(short, is_map_first):
+    if not is_map_first:
+        resumed(short)
+    short.change_map(level=6, short_lease_ms=400)
+    if is_map_first:
+        short.batch(jump=0)
+    assert short.do("a", ops.renew_lease)[0] == "OK"
+    assert short.do("b", ops.end_lease, "a", lease_of(short))[0] == "OWNER_STILL_LIVE"
+
+
 def test_below_level_3_there_is_no_such_operation(driver):
     driver.change_map(level=2)
     assert driver.do("b", ops.end_lease, "a", 1)[0] == "MALFORMED"

@@ -6,7 +6,8 @@
 
    Raft is assumed to be correct, as in Ownership.tla, and so is what that model shows: the holder stops at the end of each
    logged lease before the machine regards that lease as ended. So logged leases have no clock here. They run out at any
-   time, the older ones first. A lease is named by the index of its entry.
+   time, the older ones first. A lease is named by the index of its entry. The machine also refuses to end a lease that a
+   resume has restarted. That only omits steps of EndEarly, so the model needs no rule for it.
 
    A server is a data directory, as in Members.tla. No voter needs a lease of its own for anything, so each of them may
    be a witness. A holder without a seat is a learner. The holder's own server also stands for a newer process there.

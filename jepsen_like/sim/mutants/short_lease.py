@@ -1,4 +1,4 @@
-"""Defects in the short lease, one per rule of docs/internals/model/Pulses.tla. Each has a schedule of the same name."""
+"""Defects in the short lease, most of them in a rule of Pulses.tla. Each has a schedule of the same name."""
 
 from typing import Any
 
@@ -166,6 +166,11 @@ SHORT_LEASE_MUTANTS: dict[str, Defect] = {
         "A lease is ended early while its leaseholder may still be using the previous cluster map.",
         "dual_owner",
         attribute(nodes, "keep_leases_firm", lambda _: lambda step, before, after: None),
+    ),
+    "early-end-after-a-full-restart": Defect(
+        "A lease that a full restart has restarted ends early, so its node is too late to save its kept values.",
+        "stops",
+        attribute(nodes, "keep_restarted_leases_firm", lambda _: lambda step: None),
     ),
     "early-end-forgotten": Defect(
         "A gate keeps using a logged lease that was ended early.",

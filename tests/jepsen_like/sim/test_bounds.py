@@ -42,7 +42,7 @@ EXEMPT = {  # patterns for the end of a name, by reason
         *("snapshot.PACKED_SESSIONS", "leader.GROUP_HEADER_BYTES", "core.FIRST_MAP_VERSION_MAX"),
         *("records.ATTACHED", "records.RECOVERING", "records.FROZEN", "records.TERMINATED", "nodes.FORMER_CLUSTER"),
         *("sessions._FIELD_COUNT", "snapshot.NODE_FIELDS", "election.BOOTSTRAP_*"),
-        "losses.EMPTY_BYTES_MAX",
+        *("losses.EMPTY_BYTES_MAX", "nodes.UNTIL_RENEWED"),
         *("references._ONLY_KEPT", "last_values.FORMAT", "last_values._DIGEST_BYTES", "last_values._FRAME_BYTES_MAX"),
     ),
     "It limits the size of one value, and no queue or batch.": (
