@@ -9,12 +9,15 @@ only its owner can read it, and it is deleted as soon as the node is done with i
 
 from collections.abc import Sequence
 from contextlib import closing
+from enum import Enum, auto
 from hashlib import sha256
 from typing import NamedTuple
 
 import msgpack
 
 from raftstore.errors import StorageError
+from raftstore.ownership import SessionRecord, StateMachine
+from raftstore.ownership.transitions import standing
 from raftstore.protocol.formats import other_format
 from raftstore.system.disk import Disk, replace_file
 
@@ -42,6 +45,29 @@ class KeptValue(NamedTuple):
 def digest_of(value: bytes | None) -> bytes:
     """Return what stands for a previous value in the file."""
     return b"" if value is None else sha256(value).digest()[:_DIGEST_BYTES]
+
+
+class Fate(Enum):
+    """What has become of a kept value."""
+
+    SAVED = auto()
+    NEEDLESS = auto()  # The session's life has ended.
+    LOST = auto()
+
+
+def fate_of(kept: KeptValue, machine: StateMachine, node_id: str) -> Fate | None:
+    """Return what has become of a value that this node has kept, or None if it may still be saved."""
+    record = machine.sessions.get(kept.session_id)
+    if record is None or record.created_at_ms != kept.created_at_ms or standing(machine, record, machine.clock_ms):
+        return Fate.NEEDLESS
+    if record.value == kept.value:
+        return Fate.SAVED
+    return None if record.owner == node_id and _is_unchanged(record, kept) else Fate.LOST
+
+
+def _is_unchanged(record: SessionRecord, kept: KeptValue) -> bool:
+    is_same_binding = (record.epoch, record.owner_inc) == (kept.epoch, kept.incarnation)
+    return is_same_binding and digest_of(record.value) in kept.replaces
 
 
 def write_last_values(disk: Disk, directory: str, values: Sequence[KeptValue]) -> int:

@@ -79,9 +79,7 @@ STOP_MUTANTS: dict[str, Defect] = {
     "outdated-kept-value-is-saved": Defect(
         "A node saves a last value from its disk, although the session has had another handle since.",
         "stops",
-        attribute(
-            KeptValues, "_is_unchanged", lambda _: lambda self, record, kept: record.owner == self._runtime.node_id
-        ),
+        attribute(last_values, "_is_unchanged", lambda _: lambda record, kept: True),
     ),
     "drain-ends-all-handles": Defect(
         "A drain ends each handle without waiting until its callback can start soon.",

@@ -33,6 +33,7 @@ from raftstore.doctor.tcp_ports import probing_context
 from raftstore.errors import CorruptionError
 from raftstore.manage.backup.files import BackupFile
 from raftstore.manage.backup.saving import DATA_DISK, SavedState, load_backup, stopped_node
+from raftstore.manage.backup.survivor_files import name_unused_files, save_kept_values
 from raftstore.manage.data_directory import write_founder
 from raftstore.manage.errors import ProcedureError
 from raftstore.manage.progress import Progress, silent
@@ -136,6 +137,9 @@ def recover_cluster(
     clients, sessions get two owners. Probing their ports cannot rule that out. `confirm` must therefore be the phrase
     "the others are gone", or a function that prompts for it, which is called after all checks.
 
+    Kept sessions get the last values that the node's stop has left on its disk. `progress` counts those, and names the
+    files that the new cluster does not use.
+
     The other arguments are as for `restore_cluster`. A survivor may have lagged, so `end_sessions` has no default here
     either. Raises ProcedureError, and changes nothing, if another node answers or the phrase is wrong.
     """
@@ -159,6 +163,8 @@ def recover_cluster(
         progress(f"the log of {node.id} ends with entry {index} of term {term}")
         if has_replaced_mark(DATA_DISK, str(node.data_dir)):
             progress(f"{node.id} has seen a cluster that was restored from its own, and that may have newer data.")
+        save_kept_values(DATA_DISK, str(node.data_dir), node.id, found.machine, end_sessions, progress)
+        name_unused_files(DATA_DISK, str(node.data_dir), progress)
         progress(f"If a node other than {node.id} still serves clients, sessions get two owners.")
         _require_confirmation(confirm)
         if "AUDIT_MISMATCH" not in problems:  # Otherwise the end of the log was never committed.
