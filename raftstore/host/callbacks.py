@@ -71,7 +71,7 @@ class HostCallbacks:
         self._dispatcher = dispatcher
         self._options = options
         self._drop = drop
-        self._arrivals = Backlog(self._announce_in_turn)
+        self._arrivals = Backlog(self._announce_in_turn, is_protected=True)
         self._pacer = Pacer(dispatcher)
         # The arrivals that the program has not been given, each with the handle whose veto it inherits.
         self._unseen: WeakKeyDictionary[BaseHandle, BaseHandle | None] = WeakKeyDictionary()

@@ -15,9 +15,11 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
 from concurrent.futures import Future as ThreadFuture
+from contextvars import ContextVar
 from enum import Enum, auto
 from functools import partial
 from typing import Any
+from weakref import ref
 
 from raftstore.host.callback_checks import Calls
 from raftstore.host.callback_threads import CallbackThreads, Work
@@ -47,6 +49,8 @@ LATE_ANSWER_MAX_S = 3.0  # how long an async `on_late_commit` may take before it
 
 _NS_PER_S = 1_000_000_000
 _TIMER_SLACK_S = 0.005  # A callback that its timeout has cancelled may seem to have run for slightly less.
+_CANCELED_TWICE = "the program has canceled the callback twice"
+_RAISED_CANCELLED = "the callback raised CancelledError, perhaps because it awaits a task that it has canceled"
 
 
 class LoopNotRunningError(RuntimeError):
@@ -106,12 +110,26 @@ class _TimedRelease:
 
     A stop has a limit of its own, and no second attempt. It is therefore enough that a slow callback continues after
     any wait. A callback that blocks its thread shows no such sign and cannot be canceled, so only that limit ends it.
+
+    A program that shuts down may cancel all tasks of its loop. The interrupted callback then runs once more, in the
+    time that is left. It does so in the same task, so whoever waits for the canceled tasks waits for it too.
     """
 
-    def __init__(self, dispatcher: Dispatcher, work: Work, is_background: bool, occasion: Occasion) -> None:
+    def __init__(
+        self,
+        dispatcher: Dispatcher,
+        callbacks: Sequence[Callable[[Any], object]],
+        argument: object,
+        is_background: bool,
+        occasion: Occasion,
+    ) -> None:
         self._dispatcher = dispatcher
         self._now_ns = dispatcher.clock.now_ns
-        self._work = work
+        self._callbacks = deque(callbacks)  # those that have not returned yet
+        self._argument = argument
+        self._waiting_loop = asyncio.get_running_loop()
+        self.done: ThreadFuture[object] | None = None  # for the outcome. It is canceled when nobody waits any more.
+        self.cancellation: RuntimeError | None = None  # why its task has ended as canceled, unless by the timeout
         self._is_background = is_background
         self._occasion = occasion
         self._queued_ns = self._now_ns()
@@ -119,16 +137,70 @@ class _TimedRelease:
         self._was_in_crowd = occasion is Occasion.STOP
         self._is_in_time = False  # If so, its outcome is on its way, perhaps behind callbacks that block the loop.
         self._is_suspended = False  # whether it waits in an `await`, which is known only in a stop
+        self._task_id: int | None = None  # while it runs
+        self._loop: asyncio.AbstractEventLoop | None = None
 
     async def run(self) -> object:
         self._dispatcher.last_start_ns = self._started_ns = self._now_ns()
         self._is_in_crowd()
+        task = asyncio.current_task()
+        assert task is not None
+        self._task_id, self._loop = id(task), task.get_loop()
+        _running_release.set(ref(self))
         try:
-            return await (_Steps(self._work, self._run_step) if self._occasion is Occasion.STOP else self._work())
+            return await self._run_despite_interruption(task)
+        except asyncio.CancelledError as cancellation:
+            if self._is_awaited():
+                self.cancellation = RuntimeError(_CANCELED_TWICE if task.cancelling() else _RAISED_CANCELLED)
+                self.cancellation.__cause__ = cancellation
+            raise
         finally:
+            self._task_id = None
             if self.left_s() > _TIMER_SLACK_S:
                 self._is_in_time = True
                 self._note_progress()
+
+    async def _run_despite_interruption(self, task: asyncio.Task[object]) -> object:
+        try:
+            return await self._attempt()
+        except Exception, asyncio.CancelledError:  # A library may have turned the cancellation into an error.
+            if not task.cancelling() or not self._is_awaited():
+                raise
+        while task.cancelling():
+            task.uncancel()
+        log.debug("the program has canceled on_release for session %s, so it runs again", _session_of(self._argument))
+        async with moving_timeout(self.left_s):  # The node may stop meanwhile, and nobody would cancel this again.
+            return await self._attempt()
+
+    def _is_awaited(self) -> bool:
+        return not (self.done is not None and self.done.cancelled()) and not self._waiting_loop.is_closed()
+
+    def _attempt(self) -> Awaitable[object]:
+        return (
+            _Steps(self._call_remaining, self._run_step) if self._occasion is Occasion.STOP else self._call_remaining()
+        )
+
+    async def _call_remaining(self) -> object:
+        result: object = None
+        try:
+            while self._callbacks:
+                result = await _call(self._callbacks[0], self._argument)
+                self._callbacks.popleft()
+        except StillRunningError:
+            raise
+        except TimeoutError as problem:  # This would pass for the callback's time limit.
+            raise _OwnTimeoutError from problem
+        return result
+
+    @property
+    def has_started(self) -> bool:
+        return self._started_ns is not None
+
+    def waits_for_caller(self, dispatcher: Dispatcher) -> bool:
+        """Return whether the caller, which has its context, is its callback or a blocking call of that callback."""
+        if self._task_id is None or dispatcher is not self._dispatcher:
+            return False
+        return asyncio.get_running_loop() is not self._loop or id(asyncio.current_task()) == self._task_id
 
     def _run_step(self, step: Callable[[], object]) -> object:
         self._note_progress()
@@ -176,6 +248,10 @@ class _TimedRelease:
                 if is_in_crowd or other_started_ns <= started_ns:
                     return max(started_ns, progress_ns)
         return started_ns
+
+
+# A strong reference would form a cycle with the callback's task.
+_running_release: ContextVar[ref[_TimedRelease] | None] = ContextVar("raftstore_running_release", default=None)
 
 
 class Dispatcher:
@@ -317,30 +393,21 @@ class Dispatcher:
         They must also start within RELEASE_MAX_S or, if `is_background`, within that time of the callback before them.
         A repeat of a failed release lets all other blocking callbacks go first.
         """
-        release = _TimedRelease(self, partial(_call_in_order, callbacks, argument), is_background, occasion)
-        done = self._begin_release(release.run, _session_of(argument), is_repeat)
+        release = _TimedRelease(self, callbacks, argument, is_background, occasion)
+        begin = partial(self._begin_release, release.run, _session_of(argument), is_repeat)
         try:
-            return await self._result_of(done, release.left_s)
+            async with moving_timeout(release.left_s):
+                return await _result_of(release, begin)
         except TimeoutError:
             if (why := self.why_undeliverable()) is not None:
                 raise LoopNotRunningError(why) from None
             raise
 
-    async def _result_of(self, done: ThreadFuture[object], left_s: Callable[[], float]) -> object:
-        async with moving_timeout(left_s):
-            try:
-                return await asyncio.wrap_future(done)
-            except asyncio.CancelledError:
-                task = asyncio.current_task()
-                if task is not None and task.cancelling():
-                    raise
-                raise RuntimeError("the callback was cancelled") from None
-            except (SystemExit, KeyboardInterrupt) as problem:  # These would stop the node's loop.
-                raise RuntimeError(f"the callback raised {problem!r}") from None
-            except StillRunningError:
-                raise
-            except TimeoutError as problem:  # This would pass for the callback's time limit.
-                raise _OwnTimeoutError from problem
+    def refuse_stop_inside_release(self) -> None:
+        """Raise RuntimeError if the caller is an `on_release` callback, because a stop would wait for it."""
+        running = _running_release.get()
+        if running is not None and (release := running()) is not None and release.waits_for_caller(self):
+            raise RuntimeError("a stop inside on_release would wait for that callback; use another task or thread")
 
     def _begin_release(self, work: Work, session_id: str | None, is_repeat: bool) -> ThreadFuture[object]:
         """Raises RuntimeError if the application's loop is closed, because its data path's state is then unknown."""
@@ -389,7 +456,7 @@ class Dispatcher:
         """Return a callback of the same kind, which looks the table up only when it starts."""
 
         async def call_async() -> object:
-            return await _call_in_order([callback], self._table)
+            return await _call(callback, self._table)
 
         return call_async if inspect.iscoroutinefunction(callback) else lambda: callback(self._table)
 
@@ -428,13 +495,26 @@ def _session_of(first: object = None, *_others: object) -> str | None:
     return first if isinstance(first, str) else getattr(first, "session_id", None)
 
 
-async def _call_in_order(callbacks: Sequence[Callable[[Any], object]], argument: object) -> object:
-    result: object = None
-    for callback in callbacks:
-        result = callback(argument)
-        if inspect.isawaitable(result):
-            result = await result
-    return result
+async def _call(callback: Callable[[Any], object], argument: object) -> object:
+    result = callback(argument)
+    return await result if inspect.isawaitable(result) else result
+
+
+async def _result_of(release: _TimedRelease, begin: Callable[[], ThreadFuture[object]]) -> object:
+    """Begin the release and return its result. A task that was canceled before its first step is replaced."""
+    while True:
+        release.done = None
+        release.done = begin()
+        try:
+            return await asyncio.wrap_future(release.done)
+        except asyncio.CancelledError:
+            task = asyncio.current_task()
+            if task is not None and task.cancelling():
+                raise
+        except (SystemExit, KeyboardInterrupt) as problem:  # These would stop the node's loop.
+            raise RuntimeError(f"the callback raised {problem!r}") from None
+        if release.has_started:
+            raise release.cancellation or RuntimeError("the callback has canceled its own task")
 
 
 def _decide_when_done(answer: asyncio.Future[object], decide: Callable[[bool], None]) -> None:

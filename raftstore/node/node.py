@@ -208,6 +208,7 @@ class Node(NodeApi, Unique):
         summary in the log counts those values, and any that are or may be lost. See "Stops and drains" in the manual.
         """
         runtime = self._runtime
+        runtime.dispatcher.refuse_stop_inside_release()
         runtime.shutdown.set_release_timeout(plain(release_timeout_ms))
         if self._is_forked():
             return

@@ -6,6 +6,7 @@ from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from itertools import islice
 
+from raftstore.system.tasks import cancel_protected, start_protected
 from raftstore.system.throttle import Throttle
 
 log = logging.getLogger("raftstore.node")
@@ -42,14 +43,20 @@ class Backlog[T]:
     """Calls `work(session)` for each session that is added, in order. Only one event loop uses it.
 
     Many sessions may be in progress, but only a few begin in each iteration of the loop. Work that has a deadline can
-    do without that throttle.
+    do without that throttle. Work that may run on the program's loop `is_protected` from the program's cancellations.
     """
 
     def __init__(
-        self, work: Callable[[T], Awaitable[object]], workers_max: int | None = None, *, is_throttled: bool = True
+        self,
+        work: Callable[[T], Awaitable[object]],
+        workers_max: int | None = None,
+        *,
+        is_throttled: bool = True,
+        is_protected: bool = False,
     ) -> None:
         self._work = work
         self._workers_max = workers_max
+        self._start = start_protected if is_protected else asyncio.create_task
         self._waiting: OrderedDict[T, None] = OrderedDict()
         self._workers: dict[asyncio.Task[None] | None, None] = {}  # A dict keeps their order, for the simulator.
         self._throttle = Throttle() if is_throttled else None
@@ -67,14 +74,14 @@ class Backlog[T]:
         """Queue a session, unless it is already queued."""
         self._waiting[session] = None
         if len(self._workers) < (self._workers_max or BACKLOG_WORKERS_MAX):
-            self._workers[asyncio.get_running_loop().create_task(self._run())] = None
+            self._workers[self._start(self._run())] = None
 
     def cancel(self) -> None:
         """Drop the queue and cancel the work in progress."""
         self._waiting.clear()
         workers, self._workers = self._workers, {}
         for worker in filter(None, workers):
-            worker.cancel()
+            cancel_protected(worker)
 
     async def _run(self) -> None:
         try:

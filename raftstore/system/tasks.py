@@ -2,7 +2,12 @@
 
 import asyncio
 from collections.abc import Coroutine, Iterator
+from contextvars import ContextVar, copy_context
+from functools import partial
 from typing import Any
+from weakref import ref
+
+_protected_by: ContextVar[object] = ContextVar("raftstore_protected_task", default=None)
 
 
 class TaskSet:
@@ -33,6 +38,32 @@ class TaskSet:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+
+
+def start_protected(work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    """Run `work` as a task that only its own timeouts and `cancel_protected` can cancel. It must end by itself.
+
+    Many programs cancel all tasks of their loop when they shut down, and so does `asyncio.run`. They then wait for this
+    one instead. Its timeouts are recognized by their context, which is a copy of the task's.
+    """
+    context, key = copy_context(), object()
+    context.run(_protected_by.set, key)
+    task = asyncio.get_running_loop().create_task(work, context=context)
+    # A subclass would bypass the loop's task factory.
+    task.cancel = partial(_cancel_if_timed_out, ref(task), key)  # type: ignore[method-assign]
+    return task
+
+
+def _cancel_if_timed_out(protected: ref[asyncio.Task[None]], key: object, msg: object = None) -> bool:
+    task = protected()
+    if task is None or _protected_by.get() is not key or asyncio.current_task(task.get_loop()) is not None:
+        return False
+    return cancel_protected(task)
+
+
+def cancel_protected(task: asyncio.Task[None]) -> bool:
+    """Cancel a task, whether or not it is protected. Returns False if it has already ended."""
+    return type(task).cancel(task)
 
 
 async def shielded[T](work: asyncio.Future[T]) -> T:

@@ -14,7 +14,7 @@ A `BlockingWorkerHost` has no such loop, because any thread may use its handles.
 loop, and the callbacks on their own threads.
 
 Each release has its own task and timer, although these cost time, because it must outlive a canceled call and needs a
-timeout.
+timeout. The program cannot cancel that task, so the node hears of every release, however its callback ends.
 """
 
 import logging
@@ -75,7 +75,7 @@ class Application:
         self.window = ReleaseWindow(clock, lambda: self.releases_one_by_one, backlog.BACKLOG_WORKERS_MAX)
         self._background_window = ReleaseWindow(clock, lambda: self.releases_one_by_one, is_eager=True)
         self._callbacks = HostCallbacks(dispatcher, options, drop)
-        self._releases = Backlog(self._release_in_turn)
+        self._releases = Backlog(self._release_in_turn, is_protected=True)
         self._pacer = ReleasePacer(dispatcher)
         self._awaited = TaskSet()
         self._pinged_ns: int | None = None  # when the loop was asked to run, unless it has run since
