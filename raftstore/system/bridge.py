@@ -97,6 +97,20 @@ def _settle_all(answers: list[tuple[asyncio.Future[Any], object]]) -> None:
         settle(future, result)
 
 
+def _begin_or_fail(begin: Callable[[Deliver], object], deliver: Deliver, future: asyncio.Future[Any]) -> None:
+    """Begin a request, and pass an error on to its caller, who would otherwise wait forever."""
+    try:
+        begin(deliver)
+    except Exception as problem:
+        future.get_loop().call_soon_threadsafe(_fail, future, problem)
+
+
+def _fail(future: asyncio.Future[Any], problem: Exception) -> None:
+    if future.done():
+        raise problem  # The caller has gone, so its loop logs the error.
+    future.set_exception(problem)
+
+
 class Bridge:
     """The node's event loop, as callers in other threads see it.
 
@@ -140,8 +154,8 @@ class Bridge:
     ) -> T:
         """Call `begin(deliver)` on the node's loop, and return whatever it later passes to `deliver`.
 
-        Returns `if_it_ends` if the loop ends before there is an answer. A caller that passes the `future` for the
-        answer can end the wait by settling it.
+        Raises what `begin` raises. Returns `if_it_ends` if the loop ends before there is an answer. A caller that
+        passes the `future` for the answer can end the wait by settling it.
         """
         loop = asyncio.get_running_loop()
         future = future or loop.create_future()
@@ -153,7 +167,7 @@ class Bridge:
                 return if_it_ends
             else:
                 try:
-                    self.inbox.post(partial(begin, partial(self._answer, loop, future)))
+                    self.inbox.post(partial(_begin_or_fail, begin, partial(self._answer, loop, future), future))
                 except RuntimeError:
                     return if_it_ends
             return await future

@@ -235,3 +235,10 @@ async def test_neither_a_result_nor_an_error_leaves_cyclic_garbage() -> None:
                 await bridge.run(fail())
             await bridge.run(asyncio.sleep(0))
         assert not garbage
+
+
+async def test_a_caller_gets_the_error_of_a_request_that_cannot_begin() -> None:
+    async with threaded_bridge() as bridge:
+        with pytest.raises(ZeroDivisionError):
+            async with asyncio.timeout(PATIENCE_S):
+                await bridge.ask(lambda _deliver: 1 // 0, None)
