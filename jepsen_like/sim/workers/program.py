@@ -21,7 +21,7 @@ from raftstore import Reason, SessionHandle, Unavailable, WorkerHost
 from raftstore.host.callbacks import Options
 from raftstore.host.worker.calls import Call, WaitingCalls
 from raftstore.host.worker.worker import WorkerClient
-from raftstore.node.workers.link import WorkerLink
+from raftstore.node.workers.link import OpenCall, WorkerLink
 from raftstore.protocol.worker_wire import Message
 from raftstore.system.bridge import Bridge
 
@@ -64,12 +64,12 @@ class _SimLink(WorkerLink):
             cast("SocketEnd", self.transport).peer.hold(REFUSAL_DELAY_NS)
         return answer
 
-    def _start(self, request: Message, number: int | None, received_ns: int) -> None:
-        self._on_call(self._process, request)
+    def _start(self, call: OpenCall) -> None:
+        self._on_call(self._process, call.request)
         host = self._process.world.plan.host
         if host is not None and host.costs is not None:
             self._process.loop.spend(host.costs.call_ms * MS)
-        super()._start(request, number, received_ns)
+        super()._start(call)
 
     def _check_events_came_first(self) -> None:
         """Check that the new deadline covers no handle that has ended, or whose session has left the owned set."""

@@ -5,11 +5,13 @@ Unix socket, anyone who can open it has full access, because that is the user wh
 for workers give the role `gateway` (see `worker_sockets.py`).
 """
 
+import asyncio
 import grp
 import logging
 import os
 import pwd
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple, Protocol, Self, cast
 
 from aiohttp import web
@@ -83,6 +85,22 @@ def caller_of(request: web.Request) -> ApiConnection:
     if connection is None:
         raise ConnectionResetError  # The caller has disconnected.
     return cast("ApiConnection", connection)
+
+
+@contextmanager
+def cancelled_with_caller(request: web.Request) -> Iterator[None]:
+    """Cancel the request's task if its caller disconnects during the block."""
+    left, task = caller_of(request).left, asyncio.current_task()
+    assert task is not None
+
+    def cancel(_left: object) -> None:
+        task.cancel()
+
+    left.add_done_callback(cancel)
+    try:
+        yield
+    finally:
+        left.remove_done_callback(cancel)
 
 
 def asked[N: _Node](node: N, request: web.Request) -> N:

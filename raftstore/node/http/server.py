@@ -10,8 +10,9 @@ endpoint:
 
 Requests from web pages are refused on all endpoints.
 
-If a caller disconnects, its operation continues until it completes or reaches its deadline. The node, not this module,
-decides whether to accept an operation.
+If a caller disconnects, its `attach` or `end` is cancelled, because those read and try again, and could take a session
+that the client has since bound elsewhere. Any other operation continues until it completes or reaches its deadline,
+because it expects one version. The node, not this module, decides whether to accept an operation.
 """
 
 import asyncio

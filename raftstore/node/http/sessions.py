@@ -7,6 +7,7 @@ defaults and the description of the operation come from the method in `raftstore
 from base64 import b64encode
 from collections import Counter
 from collections.abc import Awaitable, Mapping
+from contextlib import nullcontext
 from inspect import Parameter, getdoc, signature
 from itertools import batched
 from typing import TYPE_CHECKING, TypedDict, Unpack, cast
@@ -17,7 +18,7 @@ from aiohttp import web
 from raftstore.errors import InvalidArgument, Rejected, Unavailable
 from raftstore.node.http import bodies, values
 from raftstore.node.http.answers import answer, rejected, with_preference
-from raftstore.node.http.roles import asked, caller_of, check_role, may_see_values
+from raftstore.node.http.roles import asked, caller_of, cancelled_with_caller, check_role, may_see_values
 from raftstore.node.http.routes import (
     REJECTED,
     UNKNOWN,
@@ -327,7 +328,8 @@ class SessionHandlers(Handlers):
         if force:
             check_role(request, self._node.node_id, OPERATOR)
         node = asked(self._node, request)
-        found = await node._end_life(session_id, created_at_ms, reason=reason, force=force, timeout_ms=timeout_ms)
+        with cancelled_with_caller(request):
+            found = await node._end_life(session_id, created_at_ms, reason=reason, force=force, timeout_ms=timeout_ms)
         return answer(bodies.EndAnswer(found=found))
 
     async def carry_out(
@@ -346,7 +348,8 @@ class SessionHandlers(Handlers):
             session: Session = await getattr(node, name)(session_id, **arguments)
             return session
 
-        return await self._answer_with(request, session_id, work())
+        with cancelled_with_caller(request) if name == "attach" else nullcontext():
+            return await self._answer_with(request, session_id, work())
 
     async def _answer_with(
         self, request: web.Request, session_id: str | None, work: Awaitable[Session]

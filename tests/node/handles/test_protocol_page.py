@@ -59,6 +59,7 @@ async def test_the_page_lists_the_keys_of_each_response():
         await ask("reconnect", **alice, created_at_ms=session["created_at_ms"], binding=address()._asdict(), counter=1)
         await ask("logout", handle=2)
         await ask("end", **alice)
+        await ask("cancel", call=1)
         await ask("leave")
     assert sent.keys() == ACCEPTED.keys() - {"hello", "released"}
     for op, keys in sent.items():

@@ -18,7 +18,7 @@ from raftstore import (
     Unavailable,
     WorkerHost,
 )
-from raftstore.testing.waiting import until, wait_until
+from raftstore.testing.waiting import wait_until
 from tests.node.handles.rig import PATIENCE_MS, address, both_hosts, paused, servers
 from tests.node.one_node import blocking_node, config_in
 
@@ -46,15 +46,6 @@ async def test_calls_to_a_paused_node_end_and_name_the_cause(is_worker):
         assert [type(error) for error in writes] == [OutcomeUnknown] * 4 and not carol
         assert all("has not answered" in str(error) for error in writes)
         assert isinstance(read, Unavailable) or not is_worker  # An embedded read may not need the node's loop.
-
-
-async def test_a_handle_that_arrives_after_the_timeout_is_closed():
-    async with servers(1, is_worker=True) as (server,):
-        with paused(server.node):
-            (error,) = await errors_of(server.login(timeout_ms=1_000))
-        assert isinstance(error, OutcomeUnknown)
-        sessions = server.node._runtime.machine.sessions
-        await until(lambda: "alice" in sessions and sessions["alice"].state == SessionState.RECOVERING)
 
 
 async def test_a_call_that_waits_for_a_connection_is_unsent(tmp_path):
