@@ -4,11 +4,16 @@ A client is not served from the beginning of its release, so a crowd must wait h
 The window sees only when each release begins and ends. It therefore works alike for a host in this process and for a
 worker. Workers use this module too, so it must not import the node.
 
+A callback that hangs must not keep other callers out. A queue moves at its head, so a release takes no caller's place
+once a later one has overtaken it and no earlier one has ended for PROBE_S. A caller is refused only if the last
+releases have shown a queue, or if a plain callback blocks the thread that its own would need.
+
 A wrong guess costs only time. No session is given up before its own release has ended. These are the
 slow cases:
 
 - If one of the first releases is quick and the others are slow, the window grows from round to round. 1,000
   independent callbacks of two seconds then take about 16 s.
+- A queue whose turns take longer than PROBE_S looks like a hang at first, so too many callers join it.
 - If callbacks suddenly slow down, the handles that have already ended wait at the new pace.
 - If a blocking callback waits for a thread that polls `is_live`, more handles end in each round. 4,000 clients take
   about eight rounds of a second.
@@ -16,10 +21,12 @@ slow cases:
 
 import asyncio
 import inspect
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
+from itertools import count
+from typing import NamedTuple
 
 from raftstore.host import dispatch
 from raftstore.system import throttle
@@ -53,27 +60,46 @@ class _Place:
     admitted_s: float = 0.0
 
 
+class _Run(NamedTuple):
+    """A release that has begun. The numbers give their order."""
+
+    number: int
+    begun_s: float
+
+
 class ReleaseWindow:
     """The releases of one program or worker. Only one event loop uses it, but any thread may read `size`.
 
-    Ask for `room` before a handle ends, and wrap the wait for its callback in `measuring`.
+    Ask for `room` before a handle ends, and wrap the wait for its callback in `measuring`. While the program
+    `is_blocked`, no callback could start, so callers wait.
 
     A window that `is_eager` is for handles that have ended anyway. Their wait only keeps callbacks that share a lock
     from timing out in its queue, so it opens at the first sign that they are independent.
     """
 
     def __init__(
-        self, clock: Clock, is_one_by_one: Callable[[], bool], size_max: int | None = None, *, is_eager: bool = False
+        self,
+        clock: Clock,
+        is_one_by_one: Callable[[], bool],
+        size_max: int | None = None,
+        *,
+        is_eager: bool = False,
+        is_blocked: Callable[[], bool] = lambda: False,
     ) -> None:
         self._now_ns = clock.now_ns
         self._is_one_by_one = is_one_by_one
         self._side_by_side_max = size_max
         self._is_eager = is_eager
+        self._is_blocked = is_blocked
         self._callers: deque[_Place] = deque()
         self._others: deque[_Place] = deque()
         self._places: dict[str, _Place] = {}  # those that were admitted, by session
         self._reserved: dict[_Place, None] = {}  # those of them that have not begun, oldest first
-        self._running = 0
+        self._moving: OrderedDict[_Run, None] = OrderedDict()  # the running releases that do not hang, oldest first
+        self._moving_until_s = 0.0  # None of those is taken to hang before this time.
+        self._numbers = count(1)
+        self._newest_ended = 0  # The releases with lower numbers have been overtaken.
+        self._hanging = 0
         self._running_for_callers = 0
         self._finished = 0
         self._changed_s = 0.0  # when a release last began or ended
@@ -83,8 +109,10 @@ class ReleaseWindow:
         self._size = 0.0
         self._knows_pace = False
         self._silence_s = 0.0  # the longest time in which a few running releases showed no change
+        self._queue_turn_s = 0.0  # how much each other release has delayed the last one, if they run side by side
         self._pause = _Pause()
-        self._next_look: asyncio.Handle | None = None
+        self._is_look_due = False
+        self._later_look: asyncio.TimerHandle | None = None
 
     def __contains__(self, session_id: str) -> bool:
         return session_id in self._places
@@ -96,37 +124,61 @@ class ReleaseWindow:
     @property
     def size(self) -> int:
         """How many releases may be open now."""
-        if self._is_stale():
-            return self._size_min
-        if self._is_one_by_one():
-            return max(self._size_min, min(round(self._size), WINDOW_MAX))
-        size_max = min(WINDOW_MAX, self._side_by_side_max or WINDOW_MAX)
-        return size_max if self._has_probed() else max(self._size_min, min(round(self._size), size_max))
+        if self._has_probed() and not self._is_one_by_one():
+            return self._size_max
+        return self._size_min if self._is_stale() else max(self._size_min, min(round(self._size), self._size_max))
 
     @property
     def _size_min(self) -> int:
         return WINDOW_IN_TURN_MIN if self._is_one_by_one() else WINDOW_MIN
 
     @property
+    def _size_max(self) -> int:
+        return WINDOW_MAX if self._is_one_by_one() else min(WINDOW_MAX, self._side_by_side_max or WINDOW_MAX)
+
+    @property
+    def _running(self) -> int:
+        return len(self._moving) + self._hanging
+
+    @property
     def _open(self) -> int:
         return len(self._reserved) + self._running
+
+    @property
+    def _ahead(self) -> int:
+        """How many releases one more may have to wait for."""
+        return len(self._reserved) + len(self._moving)
 
     def _is_stale(self) -> bool:
         return self._running < self._size_min and self._now_s() - self._crowded_s > RECENT_S
 
+    def _is_silent(self) -> bool:
+        return self._running >= WINDOW_MIN and self._now_s() - self._changed_s >= PROBE_S - _INSTANT_S
+
     def _has_probed(self) -> bool:
-        is_silent = self._running >= WINDOW_MIN and self._now_s() - self._changed_s >= PROBE_S - _INSTANT_S
-        return is_silent and (not self._knows_pace or (self._is_eager and self._running <= FEW_MAX))
+        return self._is_silent() and (not self._knows_pace or (self._is_eager and self._running <= FEW_MAX))
+
+    def _set_aside_hanging(self) -> None:
+        """Stop counting the releases that later ones have overtaken, unless the oldest of them keep ending."""
+        now_s = self._now_s() + _INSTANT_S
+        while self._moving and not self._is_one_by_one():
+            oldest = next(iter(self._moving))
+            if oldest.number > self._newest_ended or now_s < max(oldest.begun_s + PROBE_S, self._moving_until_s):
+                return
+            del self._moving[oldest]
+            self._hanging += 1
 
     def _note_change(self) -> None:
         """Keep what the time since the last change has shown. Call this before a release begins or ends."""
         now_s = self._now_s()
         if self._is_stale():
-            self._size, self._knows_pace, self._silence_s, self._pause = 0, False, 0, _Pause()
+            self._size, self._knows_pace, self._pause = 0, False, _Pause()
+            self._silence_s = self._queue_turn_s = 0
         elif self._has_probed():
             self._size = WINDOW_MAX
         elif 0 < self._running <= FEW_MAX:
             self._silence_s = max(self._silence_s, now_s - self._changed_s)
+        self._set_aside_hanging()
         self._changed_s = now_s
         if self._open >= self._size_min:
             self._crowded_s = self._changed_s
@@ -163,11 +215,10 @@ class ReleaseWindow:
         self._size = min((IN_TURN_S + pause.took_s) / pause.turn_s, GROWTH_MAX * pause.turns_since)
 
     def _expected_s(self) -> float:
-        """Return how long one more release would take, at most, as far as that depends on the others."""
-        if not self._open or not self._knows_pace:
+        """Return how long one more release would take, as far as the last ones have shown a queue."""
+        if not self._ahead or not self._knows_pace:
             return 0
-        turn_s = self._pause.turn_s if self._is_one_by_one() else (self._silence_s + QUEUE_S) / self.size
-        return (self._open + 1) * turn_s
+        return (self._ahead + 1) * (self._pause.turn_s if self._is_one_by_one() else self._queue_turn_s)
 
     @contextmanager
     def measuring(self, session_id: str) -> Iterator[None]:
@@ -178,23 +229,45 @@ class ReleaseWindow:
             return
         self._note_change()
         self._reserved.pop(place, None)
-        self._running += 1
+        run = _Run(next(self._numbers), self._now_s())
+        self._moving[run] = None
         self._running_for_callers += place.until_s is not None
-        begun_s, running, finished = self._now_s(), self._running, self._finished
+        running, finished = self._running, self._finished
         has_failed = True
         try:
             yield
             has_failed = False
         finally:
             self._note_change()
-            self._running -= 1
             self._running_for_callers -= place.until_s is not None
             self._finished += 1
             # It may have overtaken those that are still running only because it did not need their lock.
-            counts_overtaken = self._is_eager and self._now_s() - begun_s >= TRIVIAL_S
+            counts_overtaken = self._is_eager and self._now_s() - run.begun_s >= TRIVIAL_S
             together = running if counts_overtaken else min(running, self._finished - finished)
-            self._learn(begun_s, together, has_failed=has_failed)
+            self._learn(run.begun_s, together, has_failed=has_failed)
+            self._note_end(run, together, has_failed=has_failed)
             self._look_soon()
+
+    def _note_end(self, run: _Run, together: int, *, has_failed: bool) -> None:
+        """Keep what a release has shown of a queue."""
+        now_s = self._now_s()
+        took_s = now_s - run.begun_s
+        # Without a veto, only its duration shows that a callback has timed out.
+        has_worked = not has_failed and abs(took_s - dispatch.RELEASE_MAX_S) > LATE_S - dispatch.RELEASE_MAX_S
+        if run in self._moving:
+            was_oldest = run is next(iter(self._moving))
+            del self._moving[run]
+            self._newest_ended = max(self._newest_ended, run.number)
+            if not was_oldest:  # It may not have needed what the others queue for.
+                return
+            self._moving_until_s = max(self._moving_until_s, now_s + PROBE_S)
+        else:
+            self._hanging -= 1
+            if has_worked:  # It was only slow, as the others may be.
+                self._moving_until_s = now_s + RECENT_S
+        if has_worked and together > 1:
+            queued_s = took_s - self._silence_s
+            self._queue_turn_s = queued_s / (together - 1) if queued_s >= TRIVIAL_S else 0
 
     def _learn(self, begun_s: float, together: int, *, has_failed: bool) -> None:
         now_s = self._now_s()
@@ -255,25 +328,37 @@ class ReleaseWindow:
     def _has_room_for(self, place: _Place) -> bool:
         if place.until_s is None:
             return self._open < self.size
-        if self._now_s() + self._expected_s() > place.until_s:
+        if self._is_blocked():
+            return False
+        # The smallest window is for new callers, because one that has waited may have almost no time left.
+        fits_smallest = place.admitted is None and self._ahead < WINDOW_MIN and not self._is_one_by_one()
+        if not fits_smallest and self._now_s() + self._expected_s() > place.until_s:
             return False
         # A drain keeps the window full, and a single caller should not wait for that.
         is_only_caller = not self._running_for_callers and not self._reserved
-        return self._open < self.size + is_only_caller
+        return self._open < self._size_for_callers() + is_only_caller
+
+    def _size_for_callers(self) -> int:
+        """Return the size, with extra places for the releases that hang.
+
+        In a silence without a sign of a queue, all of them may hang. Only a later one can show that, so they double.
+        """
+        may_all_hang = self._is_silent() and not self._queue_turn_s and not self._is_one_by_one()
+        size = 2 * self._running if may_all_hang else self.size + self._hanging
+        return max(self.size, min(size, self._size_max))
 
     def _look_soon(self) -> None:
-        if not (self._callers or self._others):
-            return
-        if isinstance(self._next_look, asyncio.TimerHandle):
-            self._next_look.cancel()
-        elif self._next_look is not None:
-            return
-        self._next_look = asyncio.get_running_loop().call_soon(self._look)
+        if (self._callers or self._others) and not self._is_look_due:
+            self._is_look_due = True
+            asyncio.get_running_loop().call_soon(self._look)
 
     def _look(self) -> None:
         """Admit those that now have room, but only as many in one iteration as a `Throttle` lets pass."""
-        self._next_look = None
+        self._is_look_due = False
+        if self._later_look is not None:
+            self._later_look.cancel()
         self._drop_idle_reservations()
+        self._set_aside_hanging()
         for _ in range(throttle.THROTTLE_STARTS_MAX):
             if not (line := self._callers or self._others):
                 return
@@ -282,7 +367,7 @@ class ReleaseWindow:
             if not admitted.done() and not self._admit(line[0]):
                 probe_s = self._changed_s + PROBE_S - self._now_s()
                 wait_s = probe_s if probe_s > _INSTANT_S else PROBE_S
-                self._next_look = asyncio.get_running_loop().call_later(wait_s, self._look)
+                self._later_look = asyncio.get_running_loop().call_later(wait_s, self._look_soon)
                 return
             line.popleft()
             settle(admitted, True)

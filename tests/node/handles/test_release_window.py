@@ -5,9 +5,19 @@ import time
 from contextlib import nullcontext
 
 import pytest
+import uvloop
 
 from raftstore import WorkerHost
-from raftstore.host.release_window import LATE_S, PROBE_S, QUEUE_S, RECENT_S, WINDOW_MIN, ReleaseWindow
+from raftstore.host.dispatch import RELEASE_MAX_S
+from raftstore.host.release_window import (
+    LATE_S,
+    PROBE_S,
+    QUEUE_S,
+    RECENT_S,
+    WINDOW_IN_TURN_MIN,
+    WINDOW_MIN,
+    ReleaseWindow,
+)
 from raftstore.system.backlog import BACKLOG_WORKERS_MAX
 from raftstore.system.clock import SystemClock
 from tests.node.handles.rig import address, servers, socket_of
@@ -96,6 +106,55 @@ async def test_a_caller_is_refused_if_its_release_would_end_too_late():
     await asyncio.sleep(1)
     assert not await program.release("caller", 0.1, within_s=QUEUE_S / 2)
     await draining
+
+
+@pytest.mark.parametrize("hanging", [2, WINDOW_MIN, 30])
+async def test_a_caller_is_admitted_although_a_burst_of_callbacks_hangs(hanging):
+    program = Program()
+    await program.release_all([0.06] * WINDOW_MIN)
+    burst = asyncio.gather(*(program.release(f"hanging-{number}", RELEASE_MAX_S, 9) for number in range(hanging)))
+    await asyncio.sleep(0.1)
+    assert await program.release("caller", 0.06, within_s=1)
+    await burst
+
+
+@pytest.mark.parametrize("takes_s", [0.4, 0.8])
+async def test_a_queue_that_quick_callbacks_bypass_is_not_taken_for_a_hang(takes_s):
+    program = Program(1)
+
+    async def bypass(session_id):
+        async with program.window.room(session_id, 100):
+            with program.window.measuring(session_id):
+                await asyncio.sleep(0.06)
+
+    callers = (program.release(str(one), takes_s, 100) if one % 6 else bypass(str(one)) for one in range(100))
+    await asyncio.gather(*callers)
+    assert program.longest_wait_s < 50 * takes_s  # The whole queue has 83 turns.
+
+
+@pytest.mark.real_clock
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+def test_the_next_release_begins_as_soon_as_one_ends(run):
+    """A node runs on uvloop, whose timers are not those of asyncio."""
+    window, begun = ReleaseWindow(SystemClock(), lambda: True), []
+
+    async def release(session_id, may_end):
+        async with window.room(session_id):
+            with window.measuring(session_id):
+                begun.append(session_id)
+                await may_end.wait()
+
+    async def main():
+        events = [asyncio.Event() for _ in range(20)]
+        releases = asyncio.gather(*(release(str(number), event) for number, event in enumerate(events)))
+        for ended, event in enumerate(events):
+            for _ in range(10):
+                await asyncio.sleep(0)
+            assert len(begun) >= min(ended + WINDOW_IN_TURN_MIN, len(events))
+            event.set()
+        await releases
+
+    run(main())
 
 
 async def test_releases_that_wait_for_something_else_neither_close_nor_open_the_window():

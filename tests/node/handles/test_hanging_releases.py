@@ -1,0 +1,37 @@
+"""A callback that hangs harms as few other clients as it can. All times are those of the virtual clock."""
+
+import asyncio
+
+import pytest
+
+from tests.node.handles.rig import both_hosts, servers
+
+pytestmark = pytest.mark.usefixtures("without_tls")
+
+
+async def refused_roams(starts_s, *, is_worker, takes_s, timeout_ms):
+    """Let each client roam at its time, and return the healthy ones that were refused."""
+
+    async def on_release(handle):
+        await asyncio.sleep(100 if handle.session_id.startswith("hanging") else takes_s)
+
+    async def roam(name):
+        await asyncio.sleep(starts_s[name])
+        return await other.reconnect(name, counter=1, timeout_ms=timeout_ms)
+
+    async with servers(on_release=on_release, release_veto=False, is_worker=is_worker) as (owner, other, _):
+        _handles = await asyncio.gather(*map(owner.login, starts_s))
+        outcomes = dict(zip(starts_s, await asyncio.gather(*map(roam, starts_s), return_exceptions=True), strict=True))
+        return [name for name, outcome in outcomes.items() if "healthy" in name and isinstance(outcome, Exception)]
+
+
+@both_hosts
+async def test_healthy_clients_roam_while_many_callbacks_hang(is_worker):
+    starts_s = {f"{'healthy' if number % 3 else 'hanging'}-{number}": number / 15 for number in range(60)}
+    assert await refused_roams(starts_s, is_worker=is_worker, takes_s=0.06, timeout_ms=2_000) == []
+
+
+@both_hosts
+async def test_a_small_crowd_with_a_short_timeout_is_not_refused(is_worker):
+    starts_s = {f"healthy-{number}": 0 for number in range(50)}
+    assert await refused_roams(starts_s, is_worker=is_worker, takes_s=0.2, timeout_ms=1_000) == []
