@@ -68,6 +68,7 @@ class Connection(Accepted):
         self._paused = False  # whether asyncio has paused writing
         self.doomed: LinkEvent | None = None  # why the connection has closed or is about to (see `doom`)
         self.has_asked_back = False  # see `ask_back`
+        self.expects_redial = False  # whether the peer has shown a new certificate on another connection (redials.py)
         self.probed: Hello | None = None  # the answer, if this connection is a probe (duplicates.py)
         self._held: bytes | None = None  # what has arrived since `hold`
         self._was_made = False

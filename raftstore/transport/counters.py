@@ -62,7 +62,7 @@ class LinkEvent(StrEnum):
     PEER_REMOVED = "PEER_REMOVED"
     # This node has learned its cluster id, and must announce it in a new hello.
     GREETS_AGAIN = "GREETS_AGAIN"
-    # This node has a new certificate, and reconnects to present it.
+    # One of the two nodes has a new certificate, and reconnects to present it.
     CERTIFICATE_RENEWED = "CERTIFICATE_RENEWED"
     # The other node's certificate has expired since the connection was opened, or its CA has left `ca.pem`. Give that
     # node a new one.

@@ -48,7 +48,7 @@ from raftstore.transport.hello import (
 )
 from raftstore.transport.interfaces import Endpoint, LinkHandler, LinkInfo, LinkLimits
 from raftstore.transport.listener import Listener
-from raftstore.transport.redials import Redials
+from raftstore.transport.redials import Redials, announces_redial
 from raftstore.transport.sockets import Resolver, in_words
 from raftstore.transport.stalls import CHECK_MTU, Stalls
 from raftstore.transport.tls import TlsContexts, TlsFiles, start_of
@@ -360,7 +360,7 @@ class PeerLinks:
         elif connection.dialed is not None and connection.generation == PROBE_GENERATION:
             connection.end_probe(hello)
         elif connection.dialed is None and hello.generation == PROBE_GENERATION:
-            self._answer_probe(connection)
+            self._answer_probe(connection, hello)
         elif connection.dialed is None and hello.node_id in self._peers and not self._duplicates.is_admitted(hello):
             self._duplicates.check(connection, hello, self._peers[hello.node_id])
         elif self._is_better(connection, hello):
@@ -397,6 +397,8 @@ class PeerLinks:
         peer = connection.peer
         if peer is None and reason is LinkEvent.PEER_CLOSED:
             reason = LinkEvent.HANDSHAKE_ABORTED
+        elif connection.expects_redial and reason is LinkEvent.PEER_CLOSED:
+            reason = LinkEvent.CERTIFICATE_RENEWED
         self.count(reason)
         if peer is None:
             self._greeting_failed(connection, reason)
@@ -422,7 +424,9 @@ class PeerLinks:
         self._is_dialing = True
         self._dial_peers()
 
-    def _answer_probe(self, connection: Connection) -> None:
+    def _answer_probe(self, connection: Connection, hello: Hello) -> None:
+        if link := self.current.get(hello.node_id):
+            link.expects_redial = announces_redial(connection, hello, link)
         if self.has_stopped():
             connection.leave(LinkEvent.PROBE_ENDED)
         else:

@@ -4,13 +4,15 @@ Only one link is closed at a time, and only after a probe has shown that the pee
 is then back within a handshake, which is far shorter than a lease or an election timeout. A peer that refuses the new
 certificate, or that this node cannot dial, keeps its link for as long as the old certificate is valid.
 
-To Raft, this is an ordinary loss of a connection, so no argument about ownership depends on it.
+To Raft, this is an ordinary loss of a connection, so no argument about ownership depends on it. But both ends report it
+as CERTIFICATE_RENEWED, so that their hosts' calls wait for the new link, even if there is no majority without it.
 """
 
 import asyncio
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from raftstore.members import Hello
 from raftstore.system.polling import Polling
 from raftstore.system.tasks import TaskSet
 from raftstore.transport.connection import Connection
@@ -22,6 +24,13 @@ if TYPE_CHECKING:
     from raftstore.transport.links import PeerLinks
 
 REDIAL_AGAIN_BACKOFFS = 10  # After this many maximum backoffs, a peer that has not answered a probe is asked again.
+
+
+def announces_redial(probe: Connection, hello: Hello, link: Connection) -> bool:
+    """Return whether a probe comes from the process at the other end of a link, with another certificate."""
+    if probe.tls is None or link.tls is None or link.peer is None or link.peer.incarnation != hello.incarnation:
+        return False
+    return probe.tls.getpeercert(binary_form=True) != link.tls.getpeercert(binary_form=True)
 
 
 class Redials:

@@ -47,7 +47,7 @@ def may_recover(runtime: Admission, refusal: Unavailable | None) -> bool:
     if refusal is None or refusal.reason not in (Reason.NO_QUORUM, Reason.LEASE_LOST):
         return False
     core = runtime.core
-    return core.raft.sees_majority() and not core.is_witness and not core.is_stopping
+    return not (core.is_cut_off() or core.is_witness or core.is_stopping)
 
 
 class Backoff:
@@ -84,7 +84,7 @@ class Backoff:
             return may_recover(runtime, why_unread(core))
         if blocker is _WRITES:
             return may_recover(runtime, core.why_not_taken())
-        if core.is_stopping or not core.raft.sees_majority():
+        if core.is_stopping or core.is_cut_off():
             return False
         if blocker is _PREDECESSOR:  # This node's previous process may still be acting.
             own = runtime.machine.nodes.get(runtime.node_id)

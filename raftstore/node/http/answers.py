@@ -81,7 +81,7 @@ async def outcomes(request: web.Request, handler: Handler) -> web.StreamResponse
     except web.HTTPException as error:
         return _http_problem(request, error)
     except ConnectionError:
-        return web.Response(status=CALLER_GONE)  # the client has disconnected; its operation continues
+        return web.Response(status=CALLER_GONE)  # the client has disconnected
     except Exception:
         log.exception("%s %s failed", request.method, request.path)
         return answer(ErrorAnswer(outcome="error", problem="internal error; see the node's log"), 500)
