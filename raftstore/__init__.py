@@ -16,7 +16,7 @@ same handles from a `WorkerHost`.
 #   the audit trail       audit/trail.py
 #   `raftstore status`    manage/status/, which cli/status.py prints. Each node answers from node/status.py.
 
-# uvloop needs this module, and Python refuses to import it once the main thread has returned. `Node` is imported later.
+# Nodes need this module, and Python refuses to import it once the main thread has returned. `Node` is imported later.
 import concurrent.futures.thread  # noqa: F401
 from importlib.machinery import PathFinder
 from typing import TYPE_CHECKING

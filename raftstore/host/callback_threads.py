@@ -17,28 +17,34 @@ The caller's thread does not run these callbacks itself, because its call could 
 import asyncio
 import contextlib
 import logging
+import os
 import threading
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
-from concurrent.futures import Future, InvalidStateError, wait
+from concurrent.futures import Future, InvalidStateError, ThreadPoolExecutor, wait
 from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from raftstore.host.callback_checks import FAILED
-from raftstore.system.threads import LoopThread, NoThreadError
+from raftstore.system.threads import DaemonExecutor, LoopThread, NoThreadError
 
 log = logging.getLogger("raftstore.callbacks")
 
 Work = Callable[[], Coroutine[object, None, object]]
 
 LANES_MAX = 4  # How deeply callbacks may nest through calls to the node. One more release times out.
+EXECUTOR_THREADS_MAX = min(32, (os.process_cpu_count() or 1) + 4)  # for each lane, as in asyncio's own executor
 
 
 class _Job(NamedTuple):
     session_id: str | None
     begin: Callable[[], object]
     context: Context
+
+
+class _DefaultExecutor(DaemonExecutor, ThreadPoolExecutor):
+    """Lets `asyncio.to_thread` work in the stop at exit. It uses nothing of its second base, which asyncio demands."""
 
 
 class _Lane(LoopThread):
@@ -204,7 +210,9 @@ class CallbackThreads:
     def _add_lane(self) -> None:
         depth = len(self._lanes)
         lane = _Lane(f"{self._name}-{depth}" if depth else self._name, depth)
-        lane.start(asyncio.new_event_loop())
+        loop = asyncio.new_event_loop()
+        loop.set_default_executor(_DefaultExecutor(f"{self._name}-executor", EXECUTOR_THREADS_MAX))
+        lane.start(loop)
         self._lanes.append(lane)
 
     def _wake(self, lane: _Lane) -> None:

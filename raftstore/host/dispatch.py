@@ -25,6 +25,7 @@ from raftstore.host.callback_checks import Calls
 from raftstore.host.callback_threads import CallbackThreads, Work
 from raftstore.host.losses import Losses
 from raftstore.system.clock import Clock, SystemClock
+from raftstore.system.interpreter_exit import explain_if_exiting
 from raftstore.system.moving_timeout import moving_timeout
 from raftstore.types import OpId, Session, Table
 
@@ -190,6 +191,9 @@ class _TimedRelease:
             raise
         except TimeoutError as problem:  # This would pass for the callback's time limit.
             raise _OwnTimeoutError from problem
+        except RuntimeError as problem:
+            explain_if_exiting(problem)
+            raise
         return result
 
     @property

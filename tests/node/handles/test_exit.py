@@ -18,7 +18,7 @@ pytestmark = pytest.mark.real_clock
 ROOT = Path(__file__).parents[3]
 TIMING = {"lease_ttl_ms": 10_000}
 HEAD = """
-import asyncio, atexit, gc, multiprocessing, os, sys, threading, time, weakref
+import asyncio, atexit, gc, multiprocessing, os, sys, tempfile, threading, time, weakref
 from concurrent.futures import ThreadPoolExecutor
 import raftstore
 
@@ -73,17 +73,29 @@ async def test_an_exit_saves_the_last_values(outcome_of):
 
 
 @both_hosts
-async def test_a_callback_can_use_executors_during_the_exit(outcome_of):
+async def test_a_callback_can_use_its_loops_executor_during_the_exit(outcome_of):
+    """The first `TemporaryDirectory` of a process registers a handler, and Python waits for the thread."""
     program = """
-        pool = ThreadPoolExecutor(1)
-        pool.submit(int).result()
-
         async def on_release(handle):
-            return await asyncio.to_thread(lambda: pool.submit(lambda: b"last").result())
+            return await asyncio.to_thread(lambda: b"last")
 
         start(on_release)
+        tempfile.TemporaryDirectory().cleanup()
+        threading.Thread(target=threading.main_thread().join).start()
     """
     assert await outcome_of(program) == ([], b"last")
+
+
+@both_hosts
+async def test_the_exit_explains_a_value_that_the_programs_executor_has_lost(outcome_of):
+    program = """
+        sys.stderr = sys.stdout
+        pool = ThreadPoolExecutor(1)
+        start(lambda handle: pool.submit(lambda: b"last").result())
+    """
+    lines, value = await outcome_of(program)
+    assert value == b"first"
+    assert any("call stop() before" in line for line in lines) and "may have lost 1 last value" in "".join(lines)
 
 
 @both_hosts
@@ -106,7 +118,9 @@ async def test_a_thread_goes_on_serving_after_the_main_thread_has_returned(outco
 async def test_the_stop_keeps_its_place_among_the_programs_handlers(outcome_of):
     program = """
         atexit.register(lambda: print("older", handle.is_live))
+        atexit.register(int)
         server, handle = start()
+        atexit.unregister(int)
         atexit.register(lambda: print("newer", handle.is_live))
     """
     assert await outcome_of(program) == (["newer True", "older False"], b"last")
