@@ -19,7 +19,7 @@ from jepsen_like.sim.machine.virtual_time import MS, SimLoop
 from jepsen_like.sim.plans.hosts import draw_keep_alive
 from jepsen_like.sim.plans.plan import Plan
 from raftstore import SessionHandle, SessionHost, WorkerHost
-from raftstore.host.dispatch import RELEASE_MAX_S
+from raftstore.host.dispatch import RELEASE_MAX_S, _TimedRelease
 
 ENDED_KEPT = 12  # how many ended handles a server keeps polling, because they must stay false
 POLL_MS = 1_000  # the interval between checks for false handles that have not ended
@@ -107,6 +107,7 @@ class Server(ABC):
         self.arrivals: Counter[str] = Counter()  # how often `on_arrival` has got each session
         self.hangs_until = 0  # when its last `on_release` that hangs would end
         self._database = asyncio.Lock()  # stands for a connection that the releases share
+        self._interrupted: set[object] = set()  # the tasks that it has canceled, until their callbacks notice
         self._world = world
         self._poll_everywhere = poll_everywhere
         self._rng = Random(f"host:{world.plan.seed}:{name}")
@@ -148,6 +149,16 @@ class Server(ABC):
     def die(self) -> None:
         """End the server's process."""
         self.loop.die()
+
+    def cancel_tasks(self) -> None:
+        """Cancel the library's tasks that a real program would find on its loop, as it may do at SIGTERM."""
+        for task in self.loop.tasks():
+            if self._is_on_programs_loop(task) and task.cancel():
+                self._interrupted.add(task)
+
+    def _is_on_programs_loop(self, task: asyncio.Task[Any]) -> bool:
+        """A simulated process has one loop, where a real node or connection has its own."""
+        return getattr(task.get_coro(), "cr_code", None) is _TimedRelease.run.__code__
 
     def live_handles(self) -> list[SessionHandle]:
         return [one.handle for one in self._asked if one.is_live]
@@ -256,6 +267,9 @@ class Server(ABC):
             if self.options.release_veto:
                 self.failed_releases.add(handle.session_id)
             entry |= {"outcome": "fail", "until": self._world.scheduler.now}
+            if (task := asyncio.current_task()) in self._interrupted:
+                self._interrupted.remove(task)
+                entry["is_interrupted"] = True
             raise
         self._released(handle)
         last_value = f"last-{watched.name}" if rng.random() < LAST_VALUES else None

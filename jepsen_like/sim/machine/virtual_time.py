@@ -265,6 +265,10 @@ class SimLoop:
             self._tasks = [known for known in self._tasks if not known.done()]
         return task
 
+    def tasks(self) -> list[asyncio.Task[Any]]:
+        """Return the tasks that have not ended, oldest first."""
+        return [task for task in self._tasks if not task.done()]
+
     def start(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         """Start a task from outside the loop."""
         return self.create_task(work)

@@ -8,6 +8,7 @@ from typing import Any
 from jepsen_like.sim.patching import Defect, Mutant, attribute, edit, several
 from raftstore.host.dispatch import _TimedRelease
 from raftstore.host.release_window import ReleaseWindow
+from raftstore.host.worker.application import Application
 from raftstore.host.worker.held import HeldHandles
 from raftstore.node.handles.release import HandleReleases
 from raftstore.node.handles.ttl import KeepAlive
@@ -56,6 +57,16 @@ STOP_MUTANTS: dict[str, Defect] = {
         "A stopping worker disconnects while its releases are still running.",
         "stops",
         attribute(HeldHandles, "releasing", lambda _: property(lambda self: 0)),
+    ),
+    "interrupted-release-is-lost": Defect(
+        "An `on_release` whose task the program has canceled does not run again.",
+        "stops",
+        edit(_TimedRelease._run_despite_interruption, "not task.cancelling() or not self._is_awaited()", "True"),
+    ),
+    "program-cancels-the-confirmation": Defect(
+        "A program that cancels all its tasks also cancels those in which its worker waits for `on_release`.",
+        "stops",
+        edit(Application.__init__, "is_protected=True", "is_protected=False"),
     ),
     "summary-hides-a-loss": Defect(
         "The summary of a node's stop does not count the last values that were lost.",

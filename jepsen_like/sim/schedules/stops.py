@@ -16,6 +16,7 @@ LONG_TURN_MS = 400  # The whole queue then takes longer than the three seconds t
 SETTLE_MS = 3_000  # A stop counts as undisturbed only if its node has been healthy for a while.
 STOP_MAX_MS = 40_000
 SHORT_TTL_MS = 2_000
+INTERRUPT_S = 0.12  # By then some short turns have ended, and others wait.
 
 
 def queueing(turn_ms: int, workers: int = 0, *, clients: int = CLIENTS, queries: int = 1) -> Plan:
@@ -77,9 +78,26 @@ def drained_node(run: ScriptedRun) -> None:
     run.world.steer(process, process.node.undrain)
 
 
+def interrupted_node(run: ScriptedRun) -> None:
+    """A follower stops gracefully, and its program cancels all its tasks while the releases run."""
+    server = busy_server(run)
+    server.loop.call_later(INTERRUPT_S, server.cancel_tasks)
+    _stop_node(run, server)
+
+
+def interrupted_worker(run: ScriptedRun) -> None:
+    """The same in a worker."""
+    worker = busy_server(run)
+    worker.loop.call_later(INTERRUPT_S, worker.cancel_tasks)
+    _stop_worker(run, worker)
+
+
 def stopped_worker(run: ScriptedRun) -> None:
     """A worker of a healthy node stops gracefully."""
-    worker = busy_server(run)
+    _stop_worker(run, busy_server(run))
+
+
+def _stop_worker(run: ScriptedRun, worker: Server) -> None:
     assert isinstance(worker, WorkerProgram)
     assert isinstance(run.load, HostLoad)
     worker.stop()
@@ -107,6 +125,8 @@ STOP_SCHEDULES: dict[str, Schedule] = {
     "drain-skips-the-save": Schedule(queueing(SHORT_TURN_MS), drained_node),
     "stop-skips-the-releases": Schedule(queueing(SHORT_TURN_MS), stopped_node),
     "worker-stop-skips-the-queue": Schedule(queueing(SHORT_TURN_MS, workers=2), stopped_worker),
+    "interrupted-release-is-lost": Schedule(queueing(SHORT_TURN_MS), interrupted_node),
+    "program-cancels-the-confirmation": Schedule(queueing(SHORT_TURN_MS, workers=2), interrupted_worker),
     "summary-hides-a-loss": Schedule(queueing(SHORT_TURN_MS), stopped_node_without_a_majority),
     "drain-ends-all-handles": Schedule(queueing(LONG_TURN_MS), drained_node),
     "drain-stops-renewing": Schedule(with_short_ttl(queueing(LONG_TURN_MS)), drained_node),

@@ -270,6 +270,9 @@ class WorkerProgram(Server):
             self.is_stopping = True
             self.loop.start(stop())
 
+    def _is_on_programs_loop(self, task: asyncio.Task[Any]) -> bool:
+        return super()._is_on_programs_loop(task) or task in self._worker._application._releases._workers
+
     def kill(self) -> None:
         if self.socket is not None:
             self.socket.abort()

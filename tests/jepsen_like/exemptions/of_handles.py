@@ -27,6 +27,7 @@ replaced = judged_by(handles, handle(worker="a"), ended(10, "REPLACED"))
 ELSEWHERE = handle(20, "second", 3, worker="b")
 AT_THE_SAME_WORKER = handle(20, "second", 3, worker="a")
 without_a_veto = judged_by(handles, handle(worker="a", release_veto=False), ended(10, "REPLACED"))
+INTERRUPTED = of_handle(11, "handle_release", outcome="fail", until=12 * MS, value=None, is_interrupted=True)
 
 HANDLES = [
     Border(
@@ -81,6 +82,16 @@ HANDLES = [
         quoting="counts as a release",
         inside=without_a_veto(release(11, "fail"), ELSEWHERE),
         outside=[replaced(release(11, "fail"), ELSEWHERE)],
+    ),
+    Border(
+        handles._was_interrupted,
+        'release["value"].get("is_interrupted")',
+        quoting="the callback runs once more",
+        inside=without_a_veto(INTERRUPTED, release(12)),
+        outside=[
+            without_a_veto(release(11, "fail"), release(12)),
+            without_a_veto(INTERRUPTED, release(12, "fail"), release(13)),
+        ],
     ),
     Border(
         handles._has_succeeded_in_time,
