@@ -21,6 +21,7 @@ from raftstore.node.handles.write_queue import WriteQueue
 from raftstore.node.shutdown import LastReleases
 from raftstore.node.workers import deadline, worker
 from raftstore.node.workers.deadline import Deadline
+from raftstore.node.workers.link import WorkerLink
 from raftstore.node.workers.worker import RemoteWorker
 
 LATE_S = 5
@@ -151,6 +152,16 @@ WORKER_MUTANTS: dict[str, Defect] = {
             attribute(Reconciler, "_detach", lambda _: _detaches_later_regardless),
             attribute(HandleRegistry, "_removed", _unless_detached),
         ),
+    ),
+    "cancellation-stays-in-the-worker": Defect(
+        "A worker does not tell its node that a call was cancelled, so the call goes on.",
+        "workers",
+        attribute(NodeLink, "cancel", lambda _: lambda self, request: None),
+    ),
+    "dead-workers-calls-go-on": Defect(
+        "A node finishes the running calls of a worker whose connection has ended.",
+        "workers",
+        edit(WorkerLink.connection_lost, "OpenCall.cancel", "id"),
     ),
     "saves-race-each-other": Defect(
         "A handle's saves do not take turns, so one that is retried overwrites a later one.",

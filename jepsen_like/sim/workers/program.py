@@ -7,6 +7,7 @@ A varied or overloaded worker has a second loop for its connection, like `Worker
 import asyncio
 from base64 import b64decode
 from collections.abc import Awaitable, Callable
+from functools import partial
 from random import Random
 from typing import Any, cast
 
@@ -16,6 +17,7 @@ from jepsen_like.sim.hosts.program import Server, ServerOptions, Watched
 from jepsen_like.sim.machine.virtual_time import MS, Life, SimClock, SimLoop
 from jepsen_like.sim.plans.bounds import UNSENT_BYTES
 from jepsen_like.sim.plans.plan import Plan
+from jepsen_like.sim.workers.gone_callers import Callers
 from jepsen_like.sim.workers.socket import SocketEnd, join
 from raftstore import Reason, SessionHandle, Unavailable, WorkerHost
 from raftstore.host.callbacks import Options
@@ -23,6 +25,7 @@ from raftstore.host.worker.calls import Call, WaitingCalls
 from raftstore.host.worker.worker import WorkerClient
 from raftstore.node.workers.link import OpenCall, WorkerLink
 from raftstore.protocol.worker_wire import Message
+from raftstore.system import backlog
 from raftstore.system.bridge import Bridge
 
 # A worker polls a node that has no lease 50 times per second, which would dominate a run's events. After this many
@@ -54,6 +57,19 @@ class _SimLink(WorkerLink):
         self._on_call = on_call
         self._process = process
         self._refusals = 0
+        self.callers = Callers()
+
+    def received(self, message: Message) -> None:
+        self.callers.last_read = message.get("id", self.callers.last_read)
+        super().received(message)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.callers.have_all_gone = len(self._open) <= backlog.SLICE_HANDLES_MAX  # More take several steps.
+        super().connection_lost(exc)
+
+    async def _answer(self, call: OpenCall) -> None:
+        self.callers.note_start(call.request)
+        await super()._answer(call)
 
     def _deadline(self, _request: Message) -> Message:
         answer = super()._deadline(_request)
@@ -135,6 +151,17 @@ class WorkerProgram(Server):
         self.stop_host: Callable[[], Awaitable[None]] = self._worker.stop
         loop.run(self._worker.begin)
         self._count_waits(self._worker._connection.waiting)
+        self._callers = Callers()  # those of the newest connection
+        for name in ("abandon", "_time_out"):
+            connection = self._worker._connection
+            setattr(connection, name, partial(self._give_up, getattr(connection, name)))
+
+    def _give_up(self, give_up: Callable[..., None], call: Call, *more: object) -> None:
+        """Note that the caller of a call at the node has gone."""
+        give_up(call, *more)
+        if call.deliver is None and call.link is not None and call.link.is_connected:
+            self._callers.gone_after[call.request["id"]] = call.link._last_id
+            self._world.reached["caller leaves a call at the node"] += 1
 
     def _count_waits(self, waiting: WaitingCalls) -> None:
         add, reached = waiting.add, self._world.reached
@@ -193,6 +220,7 @@ class WorkerProgram(Server):
         links: list[_SimLink] = []
         process.loop.run(lambda: links.append(_SimLink(process, self.name, self._note_receiver)))
         self.process, self.socket = process, SocketEnd(scheduler, self._connection_loop, protocol)
+        self._callers = links[0].callers
         join(self.socket, SocketEnd(scheduler, process.loop, links[0]))
 
     # --- recording -------------------------------------------------------------------------------------------
