@@ -826,7 +826,8 @@ class Node(NodeApi, Unique):
 
         This happens when the session moves to another node, when it is detached or ended here, and when this node
         stops. By then `owns` already returns False, and no other node can act for the session until the callback has
-        finished. If the callback raises or takes longer than three seconds, the session stays on this node.
+        finished. If the callback raises or takes longer than three seconds, the session stays on this node. If your
+        program cancels the task of an async callback, that callback runs once more in the time that is left.
 
         The callback may call `set_value` and `renew` for the session, and the move then uses the new version. Other
         operations on that session are rejected with SESSION_FROZEN.
