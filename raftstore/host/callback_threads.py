@@ -19,6 +19,7 @@ import contextlib
 import logging
 import os
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Future, InvalidStateError, ThreadPoolExecutor, wait
@@ -34,6 +35,7 @@ log = logging.getLogger("raftstore.callbacks")
 Work = Callable[[], Coroutine[object, None, object]]
 
 LANES_MAX = 4  # How deeply callbacks may nest through calls to the node. One more release times out.
+BLOCKED_S = 0.5  # A callback that keeps its thread for this long may hang.
 EXECUTOR_THREADS_MAX = min(32, (os.process_cpu_count() or 1) + 4)  # for each lane, as in asyncio's own executor
 
 
@@ -56,6 +58,7 @@ class _Lane(LoopThread):
         self.jobs: deque[_Job] = deque()
         self.repeats: deque[tuple[_Job, Future[object]]] = deque()  # each with the future that the node waits for
         self.is_awake = False  # whether it is running a job, or about to check for one
+        self.moved_s = 0.0  # when it was last woken up, or checked for a job
         self.awaited: dict[asyncio.Task[object], Future[object]] = {}  # tasks, with the futures that the node waits for
 
     @property
@@ -130,6 +133,11 @@ class CallbackThreads:
             self.submit(None, stop_lanes)
             if self._current_lane() is None:  # A callback would wait for itself.
                 wait([self._lanes[0].ended], grace_s)
+
+    def is_blocked(self) -> bool:
+        """Return whether one callback has kept the others from starting for BLOCKED_S."""
+        with self._lock:
+            return any(lane.is_awake and time.monotonic() - lane.moved_s >= BLOCKED_S for lane in self._lanes)
 
     @contextlib.contextmanager
     def calling(self) -> Iterator[None]:
@@ -218,11 +226,13 @@ class CallbackThreads:
     def _wake(self, lane: _Lane) -> None:
         if not lane.is_awake:
             lane.is_awake = True
+            lane.moved_s = time.monotonic()
             _call_soon(lane, lambda: self._begin_next(lane))
 
     def _begin_next(self, lane: _Lane) -> None:
         """Start one job. The next one waits for one loop iteration, so that a task created by this one starts first."""
         with self._lock:
+            lane.moved_s = time.monotonic()
             is_held = lane.has_overdue_task or not all(deeper.is_idle for deeper in self._lanes[lane.depth + 1 :])
             job = None if is_held else lane.next_job()
             if job is None:

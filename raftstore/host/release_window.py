@@ -246,7 +246,7 @@ class ReleaseWindow:
             together = running if counts_overtaken else min(running, self._finished - finished)
             self._learn(run.begun_s, together, has_failed=has_failed)
             self._note_end(run, together, has_failed=has_failed)
-            self._look_soon()
+            self.look_soon()
 
     def _note_end(self, run: _Run, together: int, *, has_failed: bool) -> None:
         """Keep what a release has shown of a queue."""
@@ -296,7 +296,7 @@ class ReleaseWindow:
             if self._places.get(session_id) is place:
                 del self._places[session_id]
                 self._reserved.pop(place, None)
-                self._look_soon()
+                self.look_soon()
 
     def _admit_at_once(self, place: _Place) -> bool:
         is_first = not self._callers and (place.until_s is not None or not self._others)
@@ -307,7 +307,7 @@ class ReleaseWindow:
         place.admitted = loop.create_future()
         (self._others if within_s is None else self._callers).append(place)
         timer = None if within_s is None else loop.call_later(within_s, settle, place.admitted, False)
-        self._look_soon()
+        self.look_soon()
         try:
             return await place.admitted
         finally:
@@ -347,7 +347,8 @@ class ReleaseWindow:
         size = 2 * self._running if may_all_hang else self.size + self._hanging
         return max(self.size, min(size, self._size_max))
 
-    def _look_soon(self) -> None:
+    def look_soon(self) -> None:
+        """Check in the next iteration whether those that wait have room."""
         if (self._callers or self._others) and not self._is_look_due:
             self._is_look_due = True
             asyncio.get_running_loop().call_soon(self._look)
@@ -360,18 +361,20 @@ class ReleaseWindow:
         self._drop_idle_reservations()
         self._set_aside_hanging()
         for _ in range(throttle.THROTTLE_STARTS_MAX):
-            if not (line := self._callers or self._others):
+            # The callback that blocks may be waiting for a stop or a drain, whose releases then have another thread.
+            line = (self._others or self._callers) if self._is_blocked() else (self._callers or self._others)
+            if not line:
                 return
             admitted = line[0].admitted
             assert admitted is not None
             if not admitted.done() and not self._admit(line[0]):
                 probe_s = self._changed_s + PROBE_S - self._now_s()
                 wait_s = probe_s if probe_s > _INSTANT_S else PROBE_S
-                self._later_look = asyncio.get_running_loop().call_later(wait_s, self._look_soon)
+                self._later_look = asyncio.get_running_loop().call_later(wait_s, self.look_soon)
                 return
             line.popleft()
             settle(admitted, True)
-        self._look_soon()
+        self.look_soon()
 
     def _drop_idle_reservations(self) -> None:
         """A release that waits for something else, such as a frozen session, must not hold up the others."""
@@ -398,3 +401,8 @@ class _Pause:
 def run_one_by_one(dispatcher: dispatch.Dispatcher, callbacks: Sequence[object]) -> bool:
     """Return whether these callbacks block a thread, so that each release waits for the one before it."""
     return dispatcher.threads is not None and not all(map(inspect.iscoroutinefunction, callbacks))
+
+
+def is_thread_blocked(dispatcher: dispatch.Dispatcher) -> bool:
+    """Return whether the callbacks run on a thread, which one of them has kept for long."""
+    return dispatcher.threads is not None and dispatcher.threads.is_blocked()

@@ -11,6 +11,7 @@ loop of its own, and `application.py` explains why that is safe.
 | `calls.py` | A call, and the lines in which new ones wait for their turn. | the connection's loop |
 | `held.py` | The worker's handles, from the node's message to their release. | the connection's loop |
 | `unreferenced.py` | Tells the node which handles the program no longer references. | the connection's loop |
+| `blocked.py` | Tells the node while a plain callback blocks all others. | the connection's loop |
 | `stop.py` | Releases all handles when the host stops. | the connection's loop |
 | `link.py` | One connection: its requests, its events and its deadline. | the connection's loop |
 | `dial.py` | Opens the node's Unix socket, and upgrades it from HTTP. | the connection's loop |

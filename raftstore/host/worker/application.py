@@ -67,6 +67,7 @@ class Application:
     ) -> None:
         assert dispatcher.loop is not None
         self.loop = dispatcher.loop
+        self.threads = dispatcher.threads
         self._dispatcher = dispatcher
         self._inbox = Inbox(self.loop, lambda: None)
         self._now_ns = clock.now_ns

@@ -86,6 +86,7 @@ class RemoteWorker(HandleHolder):
         self._handles_at_leave: int | None = None  # set when it announces its stop
         self._deadline = Deadline(self._runtime, self.lose)
         self.is_one_by_one = False  # whether the worker has said that it runs one `on_release` at a time
+        self._is_blocked = False
         self._heard_ns = 0  # when it last answered a release in a way that shows progress
         self._newest_awaited = 0  # Answers for later handles do not count, because there may be no end to those.
         self._last_number = 0
@@ -214,6 +215,14 @@ class RemoteWorker(HandleHolder):
     # --- releases --------------------------------------------------------------------------------------------------
     def releases_one_by_one(self) -> bool:
         return self.is_one_by_one
+
+    def is_blocked(self) -> bool:
+        return self._is_blocked
+
+    def note_blocked(self, is_blocked: bool) -> None:
+        """Record whether the worker could start no callback now."""
+        self._is_blocked = is_blocked
+        self.release_window.look_soon()
 
     def _timeout_for(self, handle: RemoteHandle) -> AbstractAsyncContextManager[object]:
         """A release that has waited for room counts from the worker's last answer, and any other from its request."""

@@ -1,10 +1,14 @@
 """A callback that hangs harms as few other clients as it can. All times are those of the virtual clock."""
 
 import asyncio
+import threading
 
 import pytest
 
-from tests.node.handles.rig import both_hosts, servers
+from raftstore import BlockingSessionHost, BlockingWorkerHost, Reason, Rejected
+from raftstore.host.dispatch import RELEASE_MAX_S
+from tests.node.handles.crowds import Program, Site, crowd
+from tests.node.handles.rig import address, both_hosts, servers
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 
@@ -35,3 +39,27 @@ async def test_healthy_clients_roam_while_many_callbacks_hang(is_worker):
 async def test_a_small_crowd_with_a_short_timeout_is_not_refused(is_worker):
     starts_s = {f"healthy-{number}": 0 for number in range(50)}
     assert await refused_roams(starts_s, is_worker=is_worker, takes_s=0.2, timeout_ms=1_000) == []
+
+
+@pytest.mark.parametrize("host", [BlockingSessionHost, BlockingWorkerHost])
+@pytest.mark.parametrize("after_s", [1.5, RELEASE_MAX_S + 1], ids=["within its time", "after its timeout"])
+async def test_clients_stay_served_behind_a_plain_callback_that_hangs(host, after_s, monkeypatch):
+    may_return = threading.Event()
+    monkeypatch.setattr(Site, "release_blocking", lambda self, handle: may_return.wait() and None)
+
+    async def roam(name):
+        session = await site.call(site.other.get, name)
+        return await site.call(site.other.reconnect, session, binding=address(), counter=1, timeout_ms=2_000)
+
+    async with crowd(host, Program(clients=2, query_s=0)) as site:
+        hanging, healthy = site.handles
+        first = asyncio.gather(roam(hanging), return_exceptions=True)
+        try:
+            await asyncio.sleep(after_s)
+            with pytest.raises(Rejected) as refusal:
+                await roam(healthy)
+            assert site.handles[healthy].is_live and refusal.value.reason == Reason.OWNER_STILL_LIVE
+        finally:
+            may_return.set()
+            await first
+        assert await roam(healthy)

@@ -50,6 +50,7 @@ async def test_the_page_lists_the_keys_of_each_response():
     async with opened("Node") as node, bare(node) as worker:
         for op in ("one_by_one", "deadline"):
             await ask(op)
+        await ask("blocked", is_blocked=False)
         session = (await ask("login", **alice, binding=address()._asdict()))["session"]
         await ask("get", **alice)
         await ask("sessions")

@@ -157,6 +157,16 @@ def test_the_next_release_begins_as_soon_as_one_ends(run):
     run(main())
 
 
+async def test_a_caller_that_waits_for_a_blocked_program_holds_up_no_stop():
+    program = Program()
+    program.window = ReleaseWindow(SystemClock(), lambda: True, is_blocked=lambda: True)
+    caller = asyncio.create_task(program.release("caller", 0.1, within_s=5))
+    await asyncio.sleep(0)
+    await program.release_all([0.1] * 4)
+    assert not caller.done()
+    assert not await caller
+
+
 async def test_releases_that_wait_for_something_else_neither_close_nor_open_the_window():
     program = Program(1)
 
