@@ -102,6 +102,11 @@ STOP_MUTANTS: dict[str, Defect] = {
         "stops",
         edit(KeepAlive._leaving, "entry.handle.reason == MOVED", "False"),
     ),
+    "hanging-releases-fill-the-window": Defect(
+        "A release that hangs keeps its place, so that healthy clients are refused.",
+        "stops",
+        edit(ReleaseWindow._size_for_callers, "2 * self._running if may_all_hang else self.size + self._hanging", "0"),
+    ),
     "hand-over-needs-no-room": Defect(
         "A hand-over ends its handle, although its callback cannot finish before the request's deadline.",
         "stops",

@@ -1,13 +1,15 @@
 """Schedules in which a server with many clients stops, is drained or is left, while its releases queue for a lock."""
 
 from dataclasses import replace
+from typing import Any
 
-from jepsen_like.sim.hosts.clients import HostLoad
-from jepsen_like.sim.hosts.program import Server
+from jepsen_like.sim.hosts.clients import TIMEOUTS_MS, HostLoad
+from jepsen_like.sim.hosts.program import Server, slow_release_s
 from jepsen_like.sim.machine.virtual_time import MS
 from jepsen_like.sim.plans.plan import HostSettings, Plan
 from jepsen_like.sim.schedules.script import Schedule, ScriptedRun, Usual, quiet_plan
 from jepsen_like.sim.workers.program import WorkerProgram
+from raftstore.host.dispatch import RELEASE_MAX_S
 
 CLIENTS = 12
 CROWD = 36  # With long turns, their queue outlasts the timeout of a reconnect.
@@ -16,6 +18,8 @@ LONG_TURN_MS = 400  # The whole queue then takes longer than the three seconds t
 SETTLE_MS = 3_000  # A stop counts as undisturbed only if its node has been healthy for a while.
 STOP_MAX_MS = 40_000
 SHORT_TTL_MS = 2_000
+ROAM_EVERY_MS = 70
+ROAM_TIMEOUT_MS = 1_000  # It is too short to wait for the timeout of another client's release.
 INTERRUPT_S = 0.12  # By then some short turns have ended, and others wait.
 
 
@@ -29,6 +33,20 @@ def with_short_ttl(plan: Plan) -> Plan:
     """Let the sessions need a renewal while their releases wait for the lock."""
     assert plan.host is not None
     return replace(plan, host=plan.host._replace(ttl_ms=SHORT_TTL_MS, keep_alive=True))
+
+
+def with_hanging_releases(workers: int = 0) -> Plan:
+    """Return a plan in which the releases of many clients hang, and the others are quick."""
+    plan = queueing(SHORT_TURN_MS + 10, workers, clients=2 * CROWD)
+    assert plan.host is not None
+    return replace(plan, host=plan.host._replace(slow_releases=0.6))
+
+
+class Impatient(Usual):
+    """Like `Usual`, but a call has a short timeout."""
+
+    def choice(self, seq: Any) -> Any:
+        return ROAM_TIMEOUT_MS if seq is TIMEOUTS_MS else super().choice(seq)
 
 
 def busy_server(run: ScriptedRun) -> Server:
@@ -120,6 +138,25 @@ def left_server(run: ScriptedRun) -> None:
         run.world.violation("stops", f"{dropped} clients have lost their handle to a hand-over, and got no other")
 
 
+def roams_beside_hanging_releases(run: ScriptedRun) -> None:
+    """Clients reconnect at another node in turn. Each must get through, unless its own release hangs."""
+    busy_server(run)
+    load = run.load
+    assert isinstance(load, HostLoad)
+    other = load.servers_at(run.leader)[0]
+    healthy = []
+    for client in load.clients:
+        slow_s = slow_release_s(run.world.plan, client.key)
+        if not slow_s:
+            healthy.append(client.key)
+        if not slow_s or slow_s > RELEASE_MAX_S:
+            load.arrive(other, client, "reconnect", Impatient())
+            run.wait(ROAM_EVERY_MS)
+    run.until("all reconnects have ended", lambda: not any(client.calls for client in load.clients), STOP_MAX_MS)
+    if refused := sum(other.live_handle(key) is None for key in healthy):
+        run.world.violation("stops", f"{refused} clients could not roam, because the releases of others hang")
+
+
 STOP_SCHEDULES: dict[str, Schedule] = {
     "stop-skips-the-save": Schedule(queueing(SHORT_TURN_MS), stopped_node),
     "drain-skips-the-save": Schedule(queueing(SHORT_TURN_MS), drained_node),
@@ -131,5 +168,6 @@ STOP_SCHEDULES: dict[str, Schedule] = {
     "drain-ends-all-handles": Schedule(queueing(LONG_TURN_MS), drained_node),
     "drain-stops-renewing": Schedule(with_short_ttl(queueing(LONG_TURN_MS)), drained_node),
     "hand-over-needs-no-room": Schedule(queueing(LONG_TURN_MS, clients=CROWD), left_server),
+    "hanging-releases-fill-the-window": Schedule(with_hanging_releases(), roams_beside_hanging_releases),
     "stop-overlooks-progress": Schedule(queueing(LONG_TURN_MS, queries=3), stopped_node),
 }

@@ -54,6 +54,12 @@ def test_a_crowd_of_hand_overs_drops_no_client(workers):
 
 
 @pytest.mark.parametrize("workers", [0, 2])
+def test_releases_that_hang_keep_no_other_client_from_roaming(workers):
+    counts = counts_of_a_valid_run(stops.with_hanging_releases(workers), stops.roams_beside_hanging_releases)
+    assert counts["reconnect ok"] > CLIENTS
+
+
+@pytest.mark.parametrize("workers", [0, 2])
 def test_a_stop_during_an_election_loses_no_last_value(workers):
     plan = replace(queueing(SHORT_TURN_MS, workers), size=5)
     assert counts_of_a_valid_run(plan, stops.stopped_node_during_an_election)[VALUES_COMPARED] > 0
