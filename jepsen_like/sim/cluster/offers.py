@@ -13,6 +13,7 @@ from typing import Any
 
 from raftstore import IS_COMPILED
 from raftstore.core.proposals import Ticket
+from raftstore.node.serving.departures import ALLOWS, Act, Cause, Phase
 from raftstore.node.serving.open_releases import OpenRelease
 from raftstore.protocol import ops
 
@@ -40,6 +41,29 @@ class Offers:
         runtime = self._process.runtime
         return {*filter(self._is_open, self._versions), *runtime.open_releases._open, *runtime.owned.giving_up()}
 
+    def _check_agreement(self) -> None:
+        """Require that the departures say what the older tables say."""
+        runtime = self._process.runtime
+        departures, releases, offers = runtime.departures, runtime.releases, runtime.open_releases
+        leaving = {departure.session_id for departure in departures}
+        for one in {*leaving, *offers._open, *releases._running, *releases._released_for_good, *releases.detaching}:
+            line = departures._by_session.get(one, ())
+            has_begun = any(departure.phase is not Phase.QUEUED for departure in line)
+            pairs = {
+                "serve": (has_begun, has_begun and runtime.owned.is_giving_up(one)),
+                "bind": (departures.allows(one, Act.BIND), offers.holding(one) is None),
+                "write": (departures.allows(one, Act.WRITE), not offers.is_offered(one)),
+                "leave": (departures.allows(one, Act.LEAVE), offers.holding(one) is None),
+                "releasing": (any(departure.is_releasing for departure in line), one in releases._running),
+                "stopped": (any(d.phase is Phase.STOPPED for d in line), one in releases._released_for_good),
+                "closing": (any(d.cause is Cause.CLOSE for d in line), one in releases.detaching),
+                "turns": (sum(Act.BEGIN not in ALLOWS[d.phase] and d.cause is not Cause.STOP for d in line) <= 1, True),
+            }
+            self._world.reached["departure compared"] += 1
+            for name, (new, old) in pairs.items():
+                if new != old:
+                    self._world.violation("open_release", f"{self._process.name} disagrees about {one}: {name}")
+
     def _record_offer(self, release: OpenRelease, version: int) -> None:
         self._offer(release, version)
         process, session_id = self._process, release.session_id
@@ -64,6 +88,7 @@ class Offers:
 
     def _check_proposal(self, ticket: Ticket) -> Any:
         request, name = ticket.request, self._process.name
+        self._check_agreement()
         if request.op is ops.keep:
             self._world.reached["release kept"] += 1
         elif request.binds and self._is_open(request.session_id):

@@ -17,6 +17,7 @@ from raftstore.node.requests.session_locks import SessionLocks
 from raftstore.node.requests.ungated import why_held
 from raftstore.node.serving.application import Applications
 from raftstore.node.serving.attached_gateway import AttachedGateway
+from raftstore.node.serving.departures import Departures
 from raftstore.node.serving.kept_values import KeptValues
 from raftstore.node.serving.lease_regained import LeaseRegained
 from raftstore.node.serving.open_releases import OpenReleases
@@ -51,7 +52,8 @@ class ServingNode(Admission):
         self.dispatcher.are_all_leaving = self._are_all_leaving
         self.application = Applications(self, self.dispatcher)
         self.promises = Promises(self)
-        self.open_releases = OpenReleases(self, self.application)
+        self.departures = Departures(self)
+        self.open_releases = OpenReleases(self, self.application, self.departures)
         self.releases = Releases(self, self.application, self.promises, self.open_releases)
         self.give_up = self.releases.give_up
         self.lease_regained = LeaseRegained(self, self.application, self.assigned)

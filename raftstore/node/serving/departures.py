@@ -1,0 +1,213 @@
+"""What may happen to a session that is leaving this node. Everything that depends on it asks `Departures.allows`.
+
+A departure is one attempt to give a session up, whatever its cause. It is local, so the log does not know of it, and
+`get` still shows the session as it was. `releaser.py` leads it through its phases, and `../moves/hand_over/owner.py`
+through those of a hand-over:
+
+    a drain, migration, close or end    QUEUED -> RELEASING -> PROPOSED -> OVER
+    a hand-over                         QUEUED -> HANDING_OVER -> OFFERED (-> KEEPING) -> OVER
+    a stop                              QUEUED -> RELEASING -> STOPPED, or UNRELEASED and perhaps RELEASING again
+
+A departure that fails before its offer is OVER at once, and the session stays. Only a stop gives nothing back.
+
+A session can have several departures, as when its client roams during a drain. It then allows only what all of them
+allow, so they take turns. The one exception is a stop, which begins beside an offer that the cluster cannot decide.
+
+**Why there are never two owners.** Another node gets the session only through an operation that is proposed in
+PROPOSED, through the offer of OFFERED, or after this node's lease. Each way to those passes `begin`, which takes the
+session out of the owned set and counts it as being given up, so that no binding puts it back. It then passes the
+program's release and the last promise. Only `finish` ends that count. A proposal has a count of its own until it is
+decided, and an offer is finished only when this node's replica shows a later version. So neither a timer, nor a
+cancelled caller, nor a lost lease lets this node serve a session that another one may still get.
+"""
+
+import asyncio
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from itertools import chain
+
+from raftstore.core.hand_over_messages import HandOverRequest, Released
+from raftstore.core.peer_exchange import Respond
+from raftstore.core.proposals import Answer, Request, Ticket
+from raftstore.node.requests.admission import Admission
+from raftstore.protocol import ops
+from raftstore.system.bridge import settle
+from raftstore.types import Reason
+
+MOVED = "MOVED"  # the end reason when the session is to go to another node
+
+_HELD = Answer(True, Reason.SESSION_FROZEN, detail="this node is handing the session over to another one")
+
+
+class Cause(Enum):
+    """Why a session leaves."""
+
+    HAND_OVER = auto()  # Another node wants to serve it, or to end it.
+    DRAIN = auto()
+    MIGRATION = auto()
+    CLOSE = auto()  # It loses its binding, and this node remains its owner.
+    END = auto()
+    STOP = auto()
+
+
+class Phase(Enum):
+    """How far a departure has come."""
+
+    QUEUED = auto()  # It waits for its turn, or for the program to have room. The client notices nothing yet.
+    RELEASING = auto()  # The handle has ended. It waits for `on_release`, the last promise, and writes in flight.
+    HANDING_OVER = auto()  # The same for another node, whose `take` is to store the last value.
+    PROPOSED = auto()  # The operation that gives the session up waits for the cluster's decision.
+    OFFERED = auto()  # Other nodes may take the session's current version at any moment.
+    KEEPING = auto()  # They still may, but none has come in time, so this node proposes to keep the session.
+    STOPPED = auto()  # The program has released it for good. Other nodes may ask for it until the stop has finished.
+    UNRELEASED = auto()  # The same, except that the release has failed, or its last value is not saved.
+    OVER = auto()
+
+
+class Act(Enum):
+    """What this node may want to do with a session."""
+
+    SERVE = auto()  # open a handle, act for it again, or take any other step towards that
+    BIND = auto()  # propose a binding or a move for a caller. It voids a departure, whose version is then outdated.
+    WRITE = auto()  # propose a value or a TTL for a caller or a handle
+    RENEW = auto()  # keep a lasting session from expiring, also after its handle has ended
+    BEGIN = auto()  # let another departure begin
+    LEAVE = auto()  # announce that the node has left, which ends a session whose policy is "terminate"
+
+
+ALLOWS: dict[Phase, tuple[Act, ...]] = {
+    Phase.QUEUED: (Act.SERVE, Act.BIND, Act.WRITE, Act.RENEW, Act.BEGIN, Act.LEAVE),
+    Phase.RELEASING: (Act.BIND, Act.WRITE, Act.RENEW, Act.LEAVE),
+    Phase.HANDING_OVER: (Act.WRITE, Act.RENEW),
+    Phase.PROPOSED: (Act.BIND, Act.WRITE, Act.LEAVE),
+    Phase.OFFERED: (),
+    Phase.KEEPING: (),
+    Phase.STOPPED: (Act.BIND, Act.WRITE, Act.RENEW, Act.BEGIN, Act.LEAVE),
+    Phase.UNRELEASED: (Act.BIND, Act.WRITE, Act.RENEW, Act.BEGIN, Act.LEAVE),
+    Phase.OVER: tuple(Act),
+}
+
+NEXT: dict[Phase, tuple[Phase, ...]] = {
+    Phase.QUEUED: (Phase.RELEASING, Phase.HANDING_OVER, Phase.OVER),
+    Phase.RELEASING: (Phase.PROPOSED, Phase.STOPPED, Phase.UNRELEASED, Phase.OVER),
+    Phase.HANDING_OVER: (Phase.OFFERED, Phase.OVER),
+    Phase.PROPOSED: (Phase.OVER,),
+    Phase.OFFERED: (Phase.KEEPING, Phase.OVER),
+    Phase.KEEPING: (Phase.OVER,),
+    Phase.STOPPED: (),
+    Phase.UNRELEASED: (Phase.RELEASING,),
+    Phase.OVER: (),
+}
+
+
+@dataclass(slots=True)
+class Asker:
+    """A node that wants the session."""
+
+    node_id: str
+    request: HandOverRequest
+    respond: Respond
+    has_offer: bool = False
+
+
+@dataclass(slots=True, eq=False)
+class Departure:
+    """One attempt to give a session up. Only `Departures` changes its phase."""
+
+    session_id: str
+    cause: Cause
+    phase: Phase = Phase.QUEUED
+    until_s: float | None = None  # when its caller stops waiting for the program, by the loop's clock
+    waiting: tuple[asyncio.Future[None], ...] = ()  # the departures that wait for its next phase
+    handle: object = None  # the node's entry of the handle that it has ended, which has the last value
+    writes: tuple[Ticket, ...] = ()  # those that have advanced the session's version for it, or still may
+    follows_any_write: bool = False  # Otherwise a caller has named the version, and only the release may advance it.
+
+    # All nodes that ask for the session share one hand-over. A node's calls take turns, so its newest request counts.
+    askers: dict[str, Asker] = field(default_factory=dict)
+    requester: str = ""  # the node that has asked first
+    end_reason: str | None = None  # what the handle is told, if the session is handed over only to be ended
+    offer: Released | None = None  # the version and the last value that the askers get
+    offered_ns: int = 0
+    timer: asyncio.TimerHandle | None = None  # ends the phase OFFERED
+
+    @property
+    def is_releasing(self) -> bool:
+        """Whether its `on_release` may be running. Any thread may read this."""
+        return self.phase in (Phase.RELEASING, Phase.HANDING_OVER)
+
+
+class Departures:
+    """Those of one node. Only the node's event loop changes them. On another thread, an answer is only a hint."""
+
+    def __init__(self, runtime: Admission) -> None:
+        self._runtime = runtime
+        self._by_session: dict[str, tuple[Departure, ...]] = {}
+
+    def __iter__(self) -> Iterator[Departure]:
+        return chain.from_iterable(self._by_session.values())
+
+    # --- the question -------------------------------------------------------------------------------------------------
+    def allows(self, session_id: str, act: Act) -> bool:
+        """Return whether this node may do that now.
+
+        An undecided proposal outlives its departure. It needs none at all if there is no program to wait for.
+        """
+        if act is Act.SERVE and self._runtime.core.owned.is_giving_up(session_id):
+            return False
+        return self.forbidding(session_id, act) is None
+
+    def forbidding(self, session_id: str, act: Act) -> Departure | None:
+        """Return the departure that forbids this, for a caller that waits for it or explains it."""
+        for departure in self._by_session.get(session_id, ()):
+            if act not in ALLOWS[departure.phase]:
+                return departure
+        return None
+
+    def why_refused(self, request: Request) -> Answer | None:
+        """Return the refusal for an operation that the session's phase forbids. None forbids a `keep` or an end."""
+        if request.session_id not in self._by_session or request.op in (ops.keep, ops.terminate):
+            return None
+        return None if self.allows(request.session_id, Act.WRITE if request.op.is_write else Act.BIND) else _HELD
+
+    def find(self, session_id: str, cause: Cause) -> Departure | None:
+        """Return the session's hand-over or its stop. It has at most one of each."""
+        for departure in self._by_session.get(session_id, ()):
+            if departure.cause is cause:
+                return departure
+        return None
+
+    # --- the changes --------------------------------------------------------------------------------------------------
+    def queue(self, session_id: str, cause: Cause) -> Departure:
+        """Return a new departure. Unless it is a stop, the caller must `finish` it in any case."""
+        departure = Departure(session_id, cause)
+        self._by_session[session_id] = (*self._by_session.get(session_id, ()), departure)
+        return departure
+
+    def begin(self, departure: Departure, reason: str) -> None:
+        """Stop acting for the session, so that its data path is not set up again."""
+        self.advance(departure, Phase.HANDING_OVER if departure.cause is Cause.HAND_OVER else Phase.RELEASING)
+
+    def note_write(self, ticket: Ticket) -> None:
+        """Let a departure that is releasing the session account for this write, if it may."""
+        request = ticket.request
+        for departure in self._by_session.get(request.session_id or "", ()):
+            if departure.is_releasing and (request.is_in_release or departure.follows_any_write):
+                departure.writes += (ticket,)
+
+    def advance(self, departure: Departure, phase: Phase) -> None:
+        """Enter the next phase, and wake those that wait for it."""
+        assert phase in NEXT[departure.phase], f"{departure.phase} cannot become {phase}"
+        departure.phase = phase
+        for waiter in departure.waiting:
+            settle(waiter, None)
+        departure.waiting = departure.writes = ()
+
+    def finish(self, departure: Departure) -> None:
+        """Forget the departure. If the session has stayed, and nothing else gives it up, the node acts for it again."""
+        session_id = departure.session_id
+        self.advance(departure, Phase.OVER)
+        line = self._by_session.pop(session_id)
+        if len(line) > 1:
+            self._by_session[session_id] = tuple(other for other in line if other is not departure)
