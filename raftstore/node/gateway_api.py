@@ -32,6 +32,7 @@ from raftstore.node.node import Node
 from raftstore.node.requests.scans import living_sessions
 from raftstore.node.runtime import Runtime
 from raftstore.node.serving.attached_gateway import Steering
+from raftstore.node.serving.departures import Act, Cause
 from raftstore.ownership.frozen_map import with_changes
 from raftstore.ownership.gateway_reports import GATEWAYS, Fitness, GatewayReport, entries_without_gate
 from raftstore.ownership.records import ATTACHED, may_act_ms, to_session
@@ -162,7 +163,7 @@ class GatewayApi:
 
     def limit_releases(self, at_once: int) -> None:
         """Limit how many sessions the node releases concurrently. Call this before the node starts."""
-        self._runtime.releases.limit(at_once)
+        self._runtime.releaser.limit(at_once)
 
     def on_lease(self, callback: Callable[[], object]) -> None:
         """Call `callback` on the gateway's loop whenever the node's lease is extended."""
@@ -285,7 +286,8 @@ class GatewayApi:
 
     def is_being_detached(self, session_id: str) -> bool:
         """Return whether the session is being released for a `detach`, after which it stays with this node."""
-        return session_id in self._runtime.releases.detaching
+        departure = self._runtime.departures.forbidding(session_id, Act.SERVE)
+        return departure is not None and departure.cause is Cause.CLOSE
 
     def version_of(self, session_id: str) -> int | None:
         """Return the `state_version` of a session as far as this node knows, or None if there is none."""
@@ -402,7 +404,7 @@ class GatewayApi:
         No other node can get it that way. But this node no longer reports its loss, so the caller must watch for that.
         """
         runtime, session_id = self._runtime, session.session_id
-        if runtime.owned.is_giving_up(session_id) or not runtime.session_locks.take_if_free(session_id):
+        if not runtime.departures.allows(session_id, Act.SERVE) or not runtime.session_locks.take_if_free(session_id):
             return False
         try:
             node = self.priority_node

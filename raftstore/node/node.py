@@ -40,7 +40,7 @@ from raftstore.node.moves.node_api import NodeApi
 from raftstore.node.moves.successors import placement_of, successors
 from raftstore.node.requests.scans import get_session, peek_session
 from raftstore.node.runtime import Runtime
-from raftstore.node.serving import releases
+from raftstore.node.serving.releaser import is_inside_release
 from raftstore.node.serving.serving_node import ServingNode
 from raftstore.node.settled_check import Settling
 from raftstore.ownership import to_session
@@ -327,7 +327,7 @@ class Node(NodeApi, Unique):
             fields = (self._runtime.id_of_new_session(chosen_id, self._runtime.environment.entropy), *others)
         request = self._requests.make(op, fields, timeout_ms)
         runtime = self._opened()
-        if op is not ops.attach and releases.is_inside_release(runtime, request.session_id):
+        if op is not ops.attach and is_inside_release(runtime, request.session_id):
             if not op.is_write:  # It would wait for the calling callback, or invalidate the release.
                 detail = "on_release is running for it, and may only call set_value and renew"
                 raise Rejected(Reason.SESSION_FROZEN, detail=detail, session_id=request.session_id)

@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Collection
 from contextlib import suppress
 from copy import copy
+from operator import attrgetter
 
 from raftstore.errors import RaftstoreError, Unavailable
 from raftstore.host import dispatch
@@ -21,6 +22,7 @@ from raftstore.node.moves.drain import Drain, StickyDrain
 from raftstore.node.moves.takeover import Takeovers
 from raftstore.node.requests import polling, scans
 from raftstore.node.requests.scans import for_each, living_sessions
+from raftstore.node.serving.departures import Act, Cause, Departure, Phase
 from raftstore.node.serving.serving_node import ServingNode
 from raftstore.ownership import ATTACHED
 from raftstore.protocol import ops
@@ -87,9 +89,7 @@ class Shutdown:
         has_released = await releases.run()
         if releases.has_given_up:
             self._registry.releases.skip_the_rest()
-        await (
-            self._runtime.open_releases.wait_for_all()
-        )  # With the policy "terminate", `leave` would end a roaming session.
+        await self._runtime.releaser.wait_until_over(self._runtime.departures.all_forbidding(Act.LEAVE))
         self._runtime.fenced(self._runtime.core.owned.give_up_all(), "NODE_STOPPING")
         has_released &= await self._registry.stop(STOP_STEP_MS, releases.until_ns)
         releases.log_summary(self._registry.releases.skipped)
@@ -136,8 +136,8 @@ class LastReleases:
 
     **Meanwhile the node keeps its lease, and so no other node can take a session.** It therefore still renews its
     sessions, and hands over any whose client has gone elsewhere (node/requests/overload.py). That gives nobody a second
-    owner, because a hand-over releases its session like any other, and takes the same lock as the stop. A session that
-    the stop has released counts as being given up from then on, so a failed hand-over does not bring it back.
+    owner, because a hand-over releases its session like any other, and takes turns with the stop. The stop's
+    departure is never over, so a failed hand-over does not bring the session back.
     """
 
     def __init__(self, runtime: ServingNode, timeout_ms: int) -> None:
@@ -146,8 +146,7 @@ class LastReleases:
         self._begun_ns = runtime.clock.now_ns()
         self.until_ns = self._begun_ns + timeout_ms * 1_000_000
         self._losses_before = copy(runtime.dispatcher.losses)
-        self._unfinished: set[str] = set()
-        self._finished: set[str] = set()
+        self._gone = 0  # how many sessions have left before their turn
         self.has_given_up = False  # whether the limit, or a callback that hangs, has left releases undone
         self._has_timed_out = False
 
@@ -175,32 +174,41 @@ class LastReleases:
         runtime = self._runtime
         # The node may have briefly lost its lease and not be acting for all of them, while the data path keeps running.
         async for record in living_sessions(runtime, runtime.node_id):
-            if record.state == ATTACHED or runtime.application.must_release(record.session_id):
-                self._unfinished.add(record.session_id)
-        self._unfinished.update(runtime.releases.in_progress())
+            if record.state == ATTACHED or runtime.application.handles.must_release(record.session_id):
+                self._queue(record.session_id)
+        for other in runtime.departures.all_forbidding(Act.BEGIN):
+            self._queue(other.session_id)
         # In-flight bindings may have been committed in the meantime, so repeat until none is left.
         while True:
-            self._unfinished.update(session_id for session_id, _ in runtime.owned.held())
-            if not self._unfinished:
+            for session_id, _ in runtime.owned.held():
+                self._queue(session_id)
+            if not (unfinished := self._unfinished()):
                 return True
-            await self._release_unfinished()
-            if self._unfinished:
+            await self._release_each(unfinished)
+            if self._unfinished():
                 return False
 
-    async def _release_unfinished(self) -> None:
+    def _queue(self, session_id: str) -> None:
+        if self._runtime.departures.find(session_id, Cause.STOP) is None:
+            self._runtime.departures.queue(session_id, Cause.STOP)
+
+    def _unfinished(self) -> list[Departure]:
+        return [one for one in self._runtime.departures if one.cause is Cause.STOP and one.phase is not Phase.STOPPED]
+
+    async def _release_each(self, departures: list[Departure]) -> None:
         """Give each worker its own tasks, so that one that hangs holds up no other."""
-        by_holder: defaultdict[object, list[str]] = defaultdict(list)
-        for session_id in sorted(self._unfinished):
-            by_holder[self._runtime.application.holder_of(session_id)].append(session_id)
+        by_holder: defaultdict[object, list[Departure]] = defaultdict(list)
+        for departure in sorted(departures, key=attrgetter("session_id")):
+            by_holder[self._runtime.application.handles.holder_of(departure.session_id)].append(departure)
         at_once = scans.SESSIONS_AT_ONCE
         share = max(1, at_once // 4, at_once // len(by_holder))
         async with asyncio.TaskGroup() as group:
-            for sessions in by_holder.values():
-                group.create_task(for_each(sessions, self._release, share))
+            for its_own in by_holder.values():
+                group.create_task(for_each(its_own, self._release, share))
 
-    async def _release(self, session_id: str) -> bool:
+    async def _release(self, departure: Departure) -> bool:
         """Release one session. Returns whether it is worth trying the next."""
-        runtime = self._runtime
+        runtime, session_id = self._runtime, departure.session_id
         await asyncio.sleep(0)  # A session without a handle needs no waiting, and there may be very many.
         async with runtime.application.room_to_release(session_id) as has_room:
             if not has_room:
@@ -208,27 +216,25 @@ class LastReleases:
                 return False
             begun_ns = runtime.clock.now_ns()
             try:
-                await self._release_and_save(session_id)
+                await self._release_and_save(departure)
             except Unavailable:
                 took_s = (runtime.clock.now_ns() - begun_ns) / _NS_PER_S
-                has_hung = took_s >= HUNG_SHARE * dispatch.RELEASE_MAX_S
-                has_hung &= not runtime.application.has_unsaved_value(
-                    session_id
-                )  # That was the cluster, and not the program.
+                is_clusters_fault = runtime.application.handles.has_unsaved_value(session_id)
+                has_hung = took_s >= HUNG_SHARE * dispatch.RELEASE_MAX_S and not is_clusters_fault
                 self.has_given_up |= has_hung
                 return not has_hung
-        self._unfinished.remove(session_id)
-        self._finished.add(session_id)
+        self._gone += departure.phase is Phase.OVER
         return True
 
-    async def _release_and_save(self, session_id: str) -> None:
+    async def _release_and_save(self, departure: Departure) -> None:
         """Keep trying to save the last value while a majority lives, because an election may outlast one write."""
         runtime = self._runtime
         while True:
             try:
-                return await runtime.releases.release_for_good(session_id)
+                return await runtime.releaser.release_for_good(departure)
             except Unavailable:
-                if not (runtime.application.has_unsaved_value(session_id) and runtime.saves_while_stopping()):
+                is_unsaved = runtime.application.handles.has_unsaved_value(departure.session_id)
+                if not (is_unsaved and runtime.saves_while_stopping()):
                     raise
             await asyncio.sleep(SAVE_AGAIN_S)
 
@@ -237,11 +243,12 @@ class LastReleases:
         runtime = self._runtime
         unreleased = set(unreleased_handles)
         if runtime.dispatcher.on_release:
-            unreleased |= self._unfinished
+            unreleased.update(departure.session_id for departure in self._unfinished())
         lost = runtime.dispatcher.losses - self._losses_before
         unstarted = lost.unstarted
         skipped = len(unreleased) + unstarted
-        released = max(0, len((self._finished | self._unfinished) - unreleased) - unstarted)
+        stayed = sum(one.cause is Cause.STOP and one.session_id not in unreleased for one in runtime.departures)
+        released = max(0, self._gone + stayed - unstarted)
         took_s = (runtime.clock.now_ns() - self._begun_ns) / _NS_PER_S
         losses = lost.as_sentence()
         if skipped:

@@ -12,6 +12,7 @@ from raftstore.core.proposals import BEFORE_PROPOSAL
 from raftstore.errors import Unavailable
 from raftstore.node.requests import ungated
 from raftstore.node.requests.scans import living, swept
+from raftstore.node.serving.departures import Act
 from raftstore.ownership import ATTACHED, SessionRecord, to_session
 from raftstore.ownership.gateway_reports import GatewayReport
 from raftstore.ownership.nodes import FORMER_CLUSTER
@@ -146,7 +147,7 @@ def node_status(runtime: Runtime, why_not_serving: str | None, group_problem: st
         "last_event_ms": runtime.event_log.last_by_kind_ms(),
         "last_fenced_ms": runtime.event_log.last_fenced_ms(),
         "wall_ms": runtime.clock.wall_ms(),  # after the events, so that none of them is later
-        "unreleased": runtime.releases.unreleased(),
+        "unreleased": runtime.releaser.unreleased(),
         "drain": runtime.drain.progress(),
         "stopped": core.stopped,
         "timing": keys_of(core.config.timing),
@@ -281,7 +282,7 @@ def explain(runtime: Runtime, session_id: str) -> Explanation:
         detail = "" if reason is None else EXPLANATIONS.get(reason, "")
         if reason is Reason.OWNERSHIP_CONFLICT and owner is not None and runtime.takeovers.is_gone(owner):
             detail = _about_lost_owner(runtime, owner)
-        elif reason is None and runtime.open_releases.holding(session_id) is not None:
+        elif reason is None and not runtime.departures.allows(session_id, Act.BIND):
             reason, detail = Reason.SESSION_FROZEN, "this node is handing it over to another one; try again in a moment"
     explanation: Explanation = {
         "session": None if record is None else to_session(record).as_dict(),
@@ -314,11 +315,11 @@ def _why_unserved(runtime: Runtime, record: SessionRecord) -> str | None:
     if owner != runtime.node_id:
         is_gone = is_lost(runtime.machine.nodes.get(owner), runtime.machine.clock_ms)
         return f"its owner {owner} has no lease" if is_gone else None
-    if (release := runtime.open_releases.holding(record.session_id)) is not None:
-        if release.offer is None:
-            return f"{owner} is releasing it for {release.requester}"
-        return f"{owner} has released it for {release.requester}, which has not taken it yet"
-    if runtime.owned.owns(record.session_id) or runtime.owned.is_giving_up(record.session_id):
+    if hand_over := runtime.departures.forbidding(record.session_id, Act.BIND):
+        if hand_over.offer is None:
+            return f"{owner} is releasing it for {hand_over.requester}"
+        return f"{owner} has released it for {hand_over.requester}, which has not taken it yet"
+    if runtime.owned.owns(record.session_id) or not runtime.departures.allows(record.session_id, Act.SERVE):
         return None
     if not runtime.core.lease.is_held:
         return f"its owner {owner} has no lease"

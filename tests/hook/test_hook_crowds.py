@@ -165,7 +165,7 @@ async def test_a_drain_serves_each_client_until_its_release_has_its_turn() -> No
         served = [name for name in names if first.node.owns(name)]
         assert len(served) == len(names) - gateway.MOVES_AT_ONCE
         detach = asyncio.create_task(first.node.detach(served[-1], expected_version=1))
-        await until(lambda: first.node._runtime.releases._turns._waiters)
+        await until(lambda: first.node._runtime.releaser._turns._waiters)
         first.may_end[next(iter(first.may_end))].set()
         await until(lambda: served[-1] in first.may_end)
         first.let_releases_end()

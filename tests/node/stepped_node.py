@@ -28,7 +28,7 @@ class SteppedNode:
         raft = SimpleNamespace(sees_majority=lambda: False)  # So nothing waits for an election.
         config = SimpleNamespace(limits=LimitsTable())
         self.core = SimpleNamespace(why_not_taken=lambda: None, replica=self.rig.replica, raft=raft, config=config)
-        self.releases = self
+        self.releaser = self
         self.dispatcher = Dispatcher()
         self.gateway = AttachedGateway()
         self.session_locks = SessionLocks()

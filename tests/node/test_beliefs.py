@@ -68,7 +68,7 @@ class Program:
         """Whether nothing is in flight, and the program carries what the node owns."""
         runtime = self.node._runtime
         owned = {s: epoch for s in SESSIONS if (epoch := self.node.owned_epoch(s)) is not None}
-        if len(runtime.core.proposals) or len(runtime.core.replica.late) or len(runtime.open_releases):
+        if len(runtime.core.proposals) or len(runtime.core.replica.late) or runtime.hand_overs.count:
             return False
         # Without `on_release`, the program is not notified when a session that it asked to give up stays.
         return owned == self.carried if self.releases else self.carried.items() <= owned.items()

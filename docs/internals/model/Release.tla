@@ -15,10 +15,10 @@
    Without one of these there are two owners:
 
    "stop"           The owner stops acting before it responds.
-                      Releases.give_up in raftstore/node/serving/releases.py
+                      Releaser.release in raftstore/node/serving/releaser.py
    "close"          A release is open until the owner's replica shows a later version. No timer and no withdrawal closes
                     it. They only make the owner propose `keep`, which raises the version.
-                      OpenReleases._look in raftstore/node/serving/open_releases.py
+                      HandOvers._look in raftstore/node/moves/hand_over/owner.py
    "version"        The machine accepts a release only for its version.
                       _taker in raftstore/ownership/transitions.py
    "incarnation"    The machine accepts a release only from the owner's current process. Any process may respond here,
@@ -30,13 +30,13 @@
    Without one of these a client is harmed:
 
    "hold"           The owner proposes no binding while its release is open.
-                      OpenReleases.why_refused
+                      Departures.why_refused in raftstore/node/serving/departures.py
    "wait"           A process leaves only when its release is closed.
                       Shutdown._give_up_all in raftstore/node/shutdown.py
    "in-hand"        A taker sends the last value that it has got with any later `take` of that version.
                       Fetch.of_lost_owner in raftstore/node/moves/hand_over/requester.py
    "save"           `keep` saves the last value.
-                      OpenReleases._keep
+                      HandOvers._keep in raftstore/node/moves/hand_over/owner.py
    "purpose"        A release for an `end` goes only to another `end`.
                       _why_not_shared in raftstore/node/moves/hand_over/owner.py
    "seen"           A reconnect loses if a proof was spent since its `get`.

@@ -13,8 +13,7 @@ from typing import Any
 
 from raftstore import IS_COMPILED
 from raftstore.core.proposals import Ticket
-from raftstore.node.serving.departures import ALLOWS, Act, Cause, Phase
-from raftstore.node.serving.open_releases import OpenRelease
+from raftstore.node.serving.departures import Act, Departure
 from raftstore.protocol import ops
 
 OPEN_MAX_NS = 10_000_000_000  # No schedule keeps an owner from its leader for this long.
@@ -27,9 +26,9 @@ class Offers:
         self._process = process
         self._world = process.world
         self._versions: dict[str, int] = {}
-        core, releases = process.core, process.runtime.open_releases
-        self._offer, releases.offer = releases.offer, self._record_offer
-        self._join, releases.join = releases.join, self._count_join
+        core, hand_overs = process.core, process.runtime.hand_overs
+        self._offer, hand_overs._offer = hand_overs._offer, self._record_offer
+        self._join, hand_overs._join = hand_overs._join, self._count_join
         if not IS_COMPILED:  # A compiled core cannot be patched.
             self._submit, core.submit = core.submit, self._check_proposal
 
@@ -39,34 +38,12 @@ class Offers:
         Other checks excuse a session for as long as those tables list it.
         """
         runtime = self._process.runtime
-        return {*filter(self._is_open, self._versions), *runtime.open_releases._open, *runtime.owned.giving_up()}
+        leaving = (departure.session_id for departure in runtime.departures)
+        return {*filter(self._is_open, self._versions), *leaving, *runtime.owned.giving_up()}
 
-    def _check_agreement(self) -> None:
-        """Require that the departures say what the older tables say."""
-        runtime = self._process.runtime
-        departures, releases, offers = runtime.departures, runtime.releases, runtime.open_releases
-        leaving = {departure.session_id for departure in departures}
-        for one in {*leaving, *offers._open, *releases._running, *releases._released_for_good, *releases.detaching}:
-            line = departures._by_session.get(one, ())
-            has_begun = any(departure.phase is not Phase.QUEUED for departure in line)
-            pairs = {
-                "serve": (has_begun, has_begun and runtime.owned.is_giving_up(one)),
-                "bind": (departures.allows(one, Act.BIND), offers.holding(one) is None),
-                "write": (departures.allows(one, Act.WRITE), not offers.is_offered(one)),
-                "leave": (departures.allows(one, Act.LEAVE), offers.holding(one) is None),
-                "releasing": (any(departure.is_releasing for departure in line), one in releases._running),
-                "stopped": (any(d.phase is Phase.STOPPED for d in line), one in releases._released_for_good),
-                "closing": (any(d.cause is Cause.CLOSE for d in line), one in releases.detaching),
-                "turns": (sum(Act.BEGIN not in ALLOWS[d.phase] and d.cause is not Cause.STOP for d in line) <= 1, True),
-            }
-            self._world.reached["departure compared"] += 1
-            for name, (new, old) in pairs.items():
-                if new != old:
-                    self._world.violation("open_release", f"{self._process.name} disagrees about {one}: {name}")
-
-    def _record_offer(self, release: OpenRelease, version: int) -> None:
-        self._offer(release, version)
-        process, session_id = self._process, release.session_id
+    def _record_offer(self, departure: Departure, version: int) -> None:
+        self._offer(departure, version)
+        process, session_id = self._process, departure.session_id
         self._versions[session_id] = version
         self._world.later(OPEN_MAX_NS, self._check_closed, session_id, version)
         self._world.reached["session offered"] += 1
@@ -74,7 +51,7 @@ class Offers:
             "cluster": process.core.raft.cluster_id,
             "incarnation": f"{process.runtime.incarnation:016x}",
             "state_version": version,
-            "is_for_end": release.end_reason is not None,
+            "is_for_end": departure.end_reason is not None,
         }
         self._world.record("observer", "info", "offered", key=session_id, value=value, node=process.node_id)
 
@@ -88,7 +65,7 @@ class Offers:
 
     def _check_proposal(self, ticket: Ticket) -> Any:
         request, name = ticket.request, self._process.name
-        self._check_agreement()
+        self._check_agreement(request.session_id)
         if request.op is ops.keep:
             self._world.reached["release kept"] += 1
         elif request.binds and self._is_open(request.session_id):
@@ -97,6 +74,14 @@ class Offers:
             for session_id in filter(self._is_open, self._versions):
                 self._world.violation("open_release", f"{name} leaves while another node may be taking {session_id}")
         return self._submit(ticket)
+
+    def _check_agreement(self, session_id: str | None) -> None:
+        """Require that the session's departures, the owned set and the offers that were sent say the same."""
+        runtime, name = self._process.runtime, self._process.name
+        if runtime.departures.forbidding(session_id, Act.SERVE) and not runtime.owned.is_giving_up(session_id):
+            self._world.violation("open_release", f"{name} could serve {session_id} during its departure")
+        if self._is_open(session_id) and runtime.departures.allows(session_id, Act.WRITE):
+            self._world.violation("open_release", f"{name} has forgotten its offer of {session_id}")
 
     def _check_closed(self, session_id: str, version: int) -> None:
         is_same = self._versions[session_id] == version

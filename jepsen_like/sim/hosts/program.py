@@ -20,6 +20,7 @@ from jepsen_like.sim.plans.hosts import draw_keep_alive
 from jepsen_like.sim.plans.plan import Plan
 from raftstore import SessionHandle, SessionHost, WorkerHost
 from raftstore.host.dispatch import RELEASE_MAX_S, _TimedRelease
+from raftstore.node.serving.departures import Act
 
 ENDED_KEPT = 12  # how many ended handles a server keeps polling, because they must stay false
 POLL_MS = 1_000  # the interval between checks for false handles that have not ended
@@ -307,7 +308,7 @@ class Server(ABC):
         for handle in [handle for handle, returned_at in self.last_values.items() if returned_at < since]:
             # Allowed by docs/reference/hosts.md, "While a session is released": "From the end of the old handle until
             # the new node has taken the session, the owner holds it back."
-            if self.process.runtime.open_releases.is_offered(handle.session_id):
+            if not self.process.runtime.departures.allows(handle.session_id, Act.WRITE):
                 continue
             del self.last_values[handle]
             if self.connection is not None and self._all[handle].connection is self.connection:

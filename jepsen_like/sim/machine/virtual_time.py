@@ -257,8 +257,11 @@ class SimLoop:
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=cast("asyncio.AbstractEventLoop", self))
 
-    def create_task(self, coro: Any, *, name: str | None = None, context: Any = None) -> asyncio.Task[Any]:
-        task = asyncio.Task(coro, loop=cast("asyncio.AbstractEventLoop", self), name=name or "task", context=context)
+    def create_task(
+        self, coro: Any, *, name: str | None = None, context: Any = None, eager_start: bool = False
+    ) -> asyncio.Task[Any]:
+        loop = cast("asyncio.AbstractEventLoop", self)
+        task = asyncio.Task(coro, loop=loop, name=name or "task", context=context, eager_start=eager_start)
         task._log_destroy_pending = False  # type: ignore[attr-defined]  # a dying process leaves tasks pending
         self._tasks.append(task)
         if len(self._tasks) > TASKS_KEPT:

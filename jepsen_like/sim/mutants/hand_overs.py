@@ -10,21 +10,21 @@ from raftstore.node.moves.claim import Claim
 from raftstore.node.moves.hand_over import owner
 from raftstore.node.moves.hand_over.owner import HandOvers
 from raftstore.node.moves.hand_over.requester import Fetch
-from raftstore.node.serving.open_releases import OpenReleases
-from raftstore.node.serving.releases import Releases
+from raftstore.node.serving.departures import Departures
+from raftstore.node.serving.releaser import Releaser
 from raftstore.ownership import transitions
 
 _RAISES_EPOCH = "op[NUMBER_AT] == ops.take.number or ops.has_flag(op, ops.NEW_EPOCH)"
 
 
 def _responds_first(original: Any) -> Any:
-    def release_under_lock(self: Any, release: Any) -> Any:
-        version = self._runtime.machine.sessions[release.session_id].state_version
-        for asker in release.askers.values():
+    def release(self: Any, departure: Any) -> Any:
+        version = self._runtime.machine.sessions[departure.session_id].state_version
+        for asker in departure.askers.values():
             asker.respond(Released(version, self._runtime.incarnation))
-        return original(self, release)
+        return original(self, departure)
 
-    return release_under_lock
+    return release
 
 
 def _reuses_its_release(original: Any) -> Any:
@@ -36,7 +36,7 @@ def _reuses_its_release(original: Any) -> Any:
     return release_of
 
 
-async def _does_not_wait(self: Any, is_done: Any) -> None:
+async def _does_not_wait(self: Any, hand_overs: Any) -> None:
     """Every wait for an open release ends at once."""
 
 
@@ -44,12 +44,12 @@ HAND_OVER_MUTANTS: dict[str, Defect] = {
     "owner-responds-before-it-stops": Defect(
         "An owner lets another node take the session before its `on_release` has ended.",
         "two_gateways or handles",
-        attribute(HandOvers, "_release_under_lock", _responds_first),
+        attribute(HandOvers, "_release", _responds_first),
     ),
     "release-closes-early": Defect(
         "An owner acts again when its release has timed out, without raising the version first.",
         "dual_owner",
-        attribute(OpenReleases, "_begin_keeping", lambda _: OpenReleases._close),
+        attribute(HandOvers, "_begin_keeping", lambda _: HandOvers._close),
     ),
     "take-accepted-late": Defect(
         "The machine accepts a `take` although the owner has kept the session since.",
@@ -66,23 +66,23 @@ HAND_OVER_MUTANTS: dict[str, Defect] = {
         "dual_owner",
         several(
             edit(transitions._taker, "owner is None or not is_from_owner", "owner is None"),
-            edit(Releases._give_up, "refusal := why_not_taken(runtime.core, request)", "refusal := None"),
+            edit(Releaser.wait_for_turn, "refusal := why_not_taken(self._runtime.core, request)", "refusal := None"),
         ),
     ),
     "owner-voids-its-release": Defect(
         "An owner binds a session that it has offered to another node.",
         "open_release",
-        attribute(OpenReleases, "why_refused", lambda _: lambda self, request: None),
+        attribute(Departures, "why_refused", lambda _: lambda self, request: None),
     ),
     "stop-overtakes-the-take": Defect(
         "A node leaves while another one is taking its session.",
         "open_release",
-        attribute(OpenReleases, "_wait", lambda _: _does_not_wait),
+        attribute(Releaser, "wait_until_over", lambda _: _does_not_wait),
     ),
     "release-never-kept": Defect(
         "A session whose taker has died stays unserved at its owner.",
         "open_release",
-        attribute(OpenReleases, "_set_timer", lambda _: lambda self, release, expires_at_ms: None),
+        attribute(HandOvers, "_set_timer", lambda _: lambda self, departure, expires_at_ms: None),
     ),
     "take-drops-the-last-value": Defect(
         "A reconnect does not store the last value that the owner has sent.",
@@ -106,7 +106,7 @@ HAND_OVER_MUTANTS: dict[str, Defect] = {
     "kicked-session-roams": Defect(
         "A reconnect takes a session whose handle has been told that it ends.",
         "ends",
-        edit(owner._why_not_shared, "release.end_reason is not None and", "False and"),
+        edit(owner._why_not_shared, "departure.end_reason is not None and", "False and"),
     ),
     "tokens-take-turns": Defect(
         "An older token evicts a newer one if both reach the same node.",

@@ -18,7 +18,7 @@ from raftstore.node.node import Node
 from raftstore.node.runtime import Runtime
 from raftstore.node.serving.lease_regained import LeaseRegained
 from raftstore.node.serving.promises import Promises
-from raftstore.node.serving.releases import Releases
+from raftstore.node.serving.releaser import Releaser
 from raftstore.ownership import nodes, to_session
 from raftstore.raft.election import Elections
 from raftstore.raft.journal import DiskState, HardenedJournal
@@ -128,8 +128,9 @@ async def _all_come_back(self: Any) -> None:
         owned.grant(session_id, epoch, 1 << 62)
 
 
-_RELEASE_LAST = """answer = await (propose or runtime.execute)(request)
-try: await self._application.release(session_id)
+_WAITS = "yield self._wait_for_program(departure)"
+_RELEASE_LAST = """answer = yield propose(request)
+try: yield self._application.release(departure.session_id, is_background=False)
 except Exception: pass
 return answer"""
 _ignores_gaps = attribute(lease.LeaseKeeper, "_report_gap", lambda _: lambda self, until_ns, reason: False)
@@ -167,18 +168,14 @@ NODE_MUTANTS: dict[str, Defect] = {
         "A gateway stops a session's traffic only after the cluster has frozen the session.",
         "two_gateways",
         several(
-            edit(
-                Releases._give_up,
-                "await self._release(session_id, is_background, lends=is_hand_over)",
-                "runtime.core.owned.end_release(session_id)",
-            ),
-            edit(Releases._give_up, "return await (propose or runtime.execute)(request)", _RELEASE_LAST),
+            edit(Releaser._stop_serving, _WAITS, f"True if departure.cause is not Cause.STOP else ({_WAITS})"),
+            edit(Releaser._give_up, 'return cast("Answer", (yield propose(request)))', _RELEASE_LAST),
         ),
     ),
     "loss-told-only-to-releasers": Defect(
         "A program without `on_release` is not notified when another node takes a session.",
         "fenced",
-        edit(Releases._release, "if is_notified:", "if True:"),
+        edit(Releaser._stop_serving, "if is_notified:", "if True:"),
     ),
     "attached-without-the-owner": Defect(
         "A gateway serves a newly arrived client without asking the session's owner.",
@@ -188,7 +185,10 @@ NODE_MUTANTS: dict[str, Defect] = {
     "promise-not-awaited": Defect(
         "A node gives a session away while its `promise` to another process is still valid.",
         "promise",
-        attribute(Promises, "_earliest_ns", lambda _: lambda self, request: 0),
+        several(
+            attribute(Promises, "_earliest_ns", lambda _: lambda self, request: 0),
+            edit(Releaser.release, "self._promises.is_running(departure.session_id)", "False"),
+        ),
     ),
     "promise-outlasts-the-lease": Defect(
         "A `promise` extends beyond the end of the node's lease.",

@@ -1,17 +1,18 @@
 """Defects that keep a release open after a fault."""
 
 from jepsen_like.sim.patching import Defect, edit
-from raftstore.node.serving.open_releases import OpenReleases
+from raftstore.node.moves.hand_over.owner import HandOvers
+from raftstore.node.serving.departures import Departures
 
 OPEN_RELEASE_MUTANTS: dict[str, Defect] = {
     "keep-tried-once": Defect(
         "An owner that has no leader when its offer times out never keeps the session.",
         "open_release",
-        edit(OpenReleases._keep, "await asyncio.sleep(KEEP_AGAIN_S)", "return"),
+        edit(HandOvers._keep, "await asyncio.sleep(KEEP_AGAIN_S)", "return"),
     ),
     "kept-session-stays-given-up": Defect(
         "An owner keeps a session that nobody has taken, but never acts for it again.",
         "open_release",
-        edit(OpenReleases._close, "self._runtime.core.replica.end_giving_up(session_id)", "pass"),
+        edit(Departures.finish, "if has_begun:", "if has_begun and departure.offer is None:"),
     ),
 }

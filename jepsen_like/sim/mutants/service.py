@@ -1,7 +1,6 @@
 """Defects that interrupt service, or that affect `Hook` and `attach`. They require `--workload gateway`."""
 
 import asyncio
-from inspect import unwrap
 from typing import Any
 
 from jepsen_like.sim.patching import Defect, attribute, edit, patched, several
@@ -18,7 +17,7 @@ from raftstore.node.moves.attach import Attachment
 from raftstore.node.moves.drain import Drain
 from raftstore.node.moves.outages import Outages
 from raftstore.node.requests.scans import usable
-from raftstore.node.serving.releases import Releases
+from raftstore.node.serving.releaser import Releaser
 from raftstore.ownership import gateway_reports, sweep, ungated
 from raftstore.ownership.records import TERMINATED
 from raftstore.raft.election import Elections
@@ -82,6 +81,8 @@ def _all_are_reports(_original: Any) -> Any:
     return lambda node_id, entry, node_ids: True
 
 
+_ONLY_BEGINS = "()\nself._departures.begin(departure, MOVED)"
+
 SERVICE_MUTANTS: dict[str, Defect] = {
     "removals-shut-the-gate": Defect(
         "The gate's deadline advances only when no client at all is leaving the kernel.",
@@ -124,7 +125,7 @@ SERVICE_MUTANTS: dict[str, Defect] = {
     "releases-time-out-in-the-queue": Defect(
         "The timeout for a release runs while the release is still queued.",
         "drain",
-        attribute(Releases, "limit", lambda _: lambda self, at_once: None),
+        attribute(Releaser, "limit", lambda _: lambda self, at_once: None),
     ),
     "any-timeout-accepted": Defect(
         "Election timeouts shorter than a round trip are accepted, and nodes do not back off.",
@@ -149,11 +150,8 @@ SERVICE_MUTANTS: dict[str, Defect] = {
         "fenced or two_gateways",
         several(
             edit(Drain._move_all, "not runtime.application.needs_release()", "True"),
-            edit(
-                unwrap(Releases.give_up_at_once),
-                "() if self._application.needs_release() else session_ids",
-                "session_ids",
-            ),
+            edit(Releaser._is_prompt, "self._application.is_awaited(session_id) or ", ""),
+            edit(Releaser._release_each, "self.release(departure, MOVED)", _ONLY_BEGINS),
         ),
     ),
     "drain-into-an-unfit-gateway": Defect(

@@ -11,7 +11,6 @@ from raftstore.host.release_window import ReleaseWindow
 from raftstore.host.worker.application import Application
 from raftstore.host.worker.held import HeldHandles
 from raftstore.node.handles.release import HandleReleases
-from raftstore.node.handles.ttl import KeepAlive
 from raftstore.node.handles.writes import HandleWrites
 from raftstore.node.serving.kept_values import KeptValues
 from raftstore.node.shutdown import LastReleases, Shutdown
@@ -100,7 +99,11 @@ STOP_MUTANTS: dict[str, Defect] = {
     "drain-stops-renewing": Defect(
         "A session is no longer renewed once a drain has ended its handle.",
         "stops",
-        edit(KeepAlive._leaving, "entry.handle.reason == MOVED", "False"),
+        edit(
+            HandleWrites.may_renew,
+            "return is_releasing and",
+            'return entry.handle.reason != "MOVED" and is_releasing and',
+        ),
     ),
     "hanging-releases-fill-the-window": Defect(
         "A release that hangs keeps its place, so that healthy clients are refused.",

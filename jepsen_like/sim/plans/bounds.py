@@ -73,7 +73,7 @@ HOST_BOUNDS: dict[str, tuple[int, ...]] = {  # more of all kinds, which only see
     "raftstore.node.requests.listing.IDS_AT_ONCE": (1, 3),
     "raftstore.node.requests.listing.RECORDS_AT_ONCE": (1, 3),
     "raftstore.node.requests.listing.EVENTS_AT_ONCE_MAX": (1, 3),
-    "raftstore.node.serving.releases.UNRELEASED_SHOWN_MAX": (1,),
+    "raftstore.node.serving.releaser.UNRELEASED_SHOWN_MAX": (1,),
     "raftstore.node.event_log.SECURITY_EVENTS_MAX": (1,),
     "raftstore.core.membership.REQUESTS_MAX": (1,),
     "raftstore.core.peer_exchange.HAND_OVERS_MAX": (1, 2),

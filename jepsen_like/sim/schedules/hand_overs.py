@@ -10,7 +10,8 @@ from jepsen_like.sim.hosts.end_traffic import END
 from jepsen_like.sim.machine.virtual_time import MS
 from jepsen_like.sim.plans.plan import HostSettings
 from jepsen_like.sim.schedules.script import Schedule, ScriptedRun, Usual, quiet_plan
-from raftstore.node.serving.open_releases import OFFER_MS
+from raftstore.core.hand_over_messages import OFFER_MS
+from raftstore.node.serving.departures import Act
 
 LONG_LEASE_MS = 9_000  # A node that cannot reach its leader for a few seconds keeps its lease.
 SHORT_LEASE_MS = 3_000
@@ -47,8 +48,8 @@ class Stage:
 
     def until_offered(self) -> None:
         """Wait until the owner's response is on its way."""
-        releases = self.owner.runtime.open_releases
-        self._run.until("the session is offered", lambda: releases.is_offered(self.client.key))
+        departures = self.owner.runtime.departures
+        self._run.until("the session is offered", lambda: not departures.allows(self.client.key, Act.WRITE))
 
     def mute(self, process: Process) -> Callable[[], None]:
         """Delay what this node sends to the leader, and return a function that ends that."""

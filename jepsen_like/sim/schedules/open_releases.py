@@ -1,7 +1,8 @@
 """Schedules in which a release is still open when the faults end."""
 
 from jepsen_like.sim.schedules.script import Schedule, ScriptedRun, Usual, quiet_plan
-from raftstore.node.serving.open_releases import OFFER_MS
+from raftstore.core.hand_over_messages import OFFER_MS
+from raftstore.node.serving.departures import Act
 
 LEASE_MS = 9_000  # The owner keeps its lease while it is cut off.
 
@@ -14,7 +15,7 @@ def owner_is_cut_off_with_its_offer(run: ScriptedRun) -> None:
     request = {"binding": run.load.new_binding(Usual()), "nonce": 1, "timeout_ms": OFFER_MS, "create": False}
     defaults = dict.fromkeys(("expected_epoch", "ttl_ms", "policy", "value"))
     run.arrivals.send(taker, run.known.key, request | defaults, Usual())
-    run.until("the session is offered", lambda: owner.runtime.open_releases.is_offered(run.known.key))
+    run.until("the session is offered", lambda: not owner.runtime.departures.allows(run.known.key, Act.WRITE))
     run.world.kill(taker.machine)
     heal = run.cut(owner)
     run.wait(OFFER_MS + 500)

@@ -15,7 +15,7 @@ from raftstore.core.lease import GIVEN_UP, LEASE_LAPSED, LOOP_STALLED
 from raftstore.core.replica import BUCKETS_S, LATE_COMMIT, SNAPSHOT_INSTALLED, Histogram
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
 from raftstore.host.handle import DETACHED, LOGOUT, REPLACED, WORKER_LOST
-from raftstore.node.serving.releases import MOVED
+from raftstore.node.serving.departures import MOVED
 from raftstore.ownership.sweep import OWNER_LOST, TTL_EXPIRED
 from raftstore.ownership.transitions import NEW_LOGIN
 from raftstore.protocol.event_kinds import FATAL_KINDS

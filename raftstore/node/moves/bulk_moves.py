@@ -4,9 +4,9 @@
 `freeze` and `transfer` to each session, with its own version check, rejection and audit events. The next owner may act
 as soon as that is committed, so this node must have stopped acting before it proposes the operation:
 
-- A session joins an operation only inside `Releases.give_up` or `Releases.give_up_at_once`. By then it is out of the
-  owned set, the application has released it, and its last promise has expired. The only clock that matters is the one
-  for promises.
+- A session joins an operation only in the phase PROPOSED (`../serving/departures.py`). By then it is out of the owned
+  set, the application has released it, and its last promise has expired. The only clock that matters is the one for
+  promises.
 - It cannot return to the owned set while it waits here, because its release still counts as a reason to give it up. If
   its caller is cancelled, that reason ends, and the session is left out.
 - `Core.submit` adds a reason for each session, and `Replica` removes those only when the operation is decided. After an

@@ -302,7 +302,7 @@ class Drain(DrainBase):
             return set()
         versions = {record.session_id: record.state_version for one in part if (record := usable(runtime, one))}
         by_target: dict[str, list[Candidate]] = {}
-        with runtime.releases.give_up_at_once(versions) as ready:
+        async with runtime.releaser.give_up_together(versions) as ready:
             for session_id in ready:
                 target = placement.preferred_node(session_id)
                 assert target is not None
@@ -435,7 +435,7 @@ class Drain(DrainBase):
         freeze = self._requests.make(ops.freeze, (record.session_id, record.state_version, "DRAIN", target))
         freeze.is_own_version = True
         self._bulk.note_release_begun()
-        await self._runtime.releases.give_up(freeze, self._bulk.join)
+        await self._runtime.releaser.give_up(freeze, self._bulk.join)
         return self._bulk.has_left(record.session_id)
 
     def _successors(self) -> Placement:

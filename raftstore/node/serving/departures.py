@@ -137,6 +137,21 @@ class Departure:
         """Whether its `on_release` may be running. Any thread may read this."""
         return self.phase in (Phase.RELEASING, Phase.HANDING_OVER)
 
+    async def next_phase(self) -> None:
+        """Return when it has left its current phase."""
+        waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.waiting += (waiter,)
+        await waiter
+
+    def version_after_writes(self, version: int) -> int:
+        """Return the version to which its committed writes have advanced the session from `version`."""
+        for write in self.writes:
+            answer = write.answer
+            is_committed = answer is not None and answer.decided and answer.reason is None
+            if is_committed and write.request.field("expected_version") == version:
+                version += 1
+        return version
+
 
 class Departures:
     """Those of one node. Only the node's event loop changes them. On another thread, an answer is only a hint."""
@@ -165,6 +180,10 @@ class Departures:
                 return departure
         return None
 
+    def all_forbidding(self, act: Act) -> list[Departure]:
+        """Return the departures that forbid this, of all sessions."""
+        return [departure for departure in self if act not in ALLOWS[departure.phase]]
+
     def why_refused(self, request: Request) -> Answer | None:
         """Return the refusal for an operation that the session's phase forbids. None forbids a `keep` or an end."""
         if request.session_id not in self._by_session or request.op in (ops.keep, ops.terminate):
@@ -188,6 +207,7 @@ class Departures:
     def begin(self, departure: Departure, reason: str) -> None:
         """Stop acting for the session, so that its data path is not set up again."""
         self.advance(departure, Phase.HANDING_OVER if departure.cause is Cause.HAND_OVER else Phase.RELEASING)
+        self._runtime.core.owned.begin_release(departure.session_id, reason)
 
     def note_write(self, ticket: Ticket) -> None:
         """Let a departure that is releasing the session account for this write, if it may."""
@@ -203,11 +223,16 @@ class Departures:
         for waiter in departure.waiting:
             settle(waiter, None)
         departure.waiting = departure.writes = ()
+        if departure.timer is not None:
+            departure.timer.cancel()
+            departure.timer = None
 
     def finish(self, departure: Departure) -> None:
         """Forget the departure. If the session has stayed, and nothing else gives it up, the node acts for it again."""
-        session_id = departure.session_id
+        session_id, has_begun = departure.session_id, departure.phase is not Phase.QUEUED
         self.advance(departure, Phase.OVER)
         line = self._by_session.pop(session_id)
         if len(line) > 1:
             self._by_session[session_id] = tuple(other for other in line if other is not departure)
+        if has_begun:
+            self._runtime.core.replica.end_giving_up(session_id)

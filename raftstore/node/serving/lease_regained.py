@@ -20,7 +20,8 @@ from raftstore.core.lease import LOOP_STALLED
 from raftstore.core.replica import LATE_BINDINGS_MAX
 from raftstore.node.requests.admission import Admission
 from raftstore.node.requests.scans import living, living_sessions
-from raftstore.node.serving.application import Application
+from raftstore.node.serving.application import Applications
+from raftstore.node.serving.departures import Act, Departures
 from raftstore.ownership import ATTACHED, SessionRecord, to_session
 from raftstore.ownership.sweep import TTL_EXPIRED
 from raftstore.ownership.transitions import standing
@@ -31,10 +32,17 @@ UNDECIDED_AGAIN_S = 0.05  # how often to recheck a session that the node was giv
 class LeaseRegained:
     """Reports the sessions that are still here after each gap in the lease. Only the node's event loop uses it."""
 
-    def __init__(self, runtime: Admission, application: Application, assigned: Callable[[SessionRecord], None]) -> None:
+    def __init__(
+        self,
+        runtime: Admission,
+        application: Applications,
+        departures: Departures,
+        assigned: Callable[[SessionRecord], None],
+    ) -> None:
         """`assigned` reports a session that is waiting here without a binding."""
         self._runtime = runtime
         self._application = application
+        self._departures = departures
         self._assigned = assigned
         self._gaps_seen: int | None = None  # None before the first lease
         self._task: asyncio.Task[None] | None = None
@@ -49,7 +57,7 @@ class LeaseRegained:
             return
         is_back = self._gaps_seen is not None
         self._gaps_seen = gaps
-        self._application.look_at_all()  # Only now is this node's copy of the sessions up to date.
+        self._application.handles.look_at_all()  # Only now is this node's copy of the sessions up to date.
         if is_back and self._application.follows_gaps():
             self.cancel()
             self._task = asyncio.get_running_loop().create_task(self._decide_all())
@@ -121,7 +129,7 @@ class LeaseRegained:
         """
         runtime = self._runtime
         core = runtime.core
-        if not core.lease.may_act or core.owned.is_giving_up(record.session_id):
+        if not core.lease.may_act or not self._departures.allows(record.session_id, Act.SERVE):
             return False
         if standing(runtime.machine, record, core.cluster_clock.now_ms()) is not None:
             return True  # It has expired.
@@ -134,5 +142,5 @@ class LeaseRegained:
     def _is_left_bound(self, record: SessionRecord) -> bool:
         """Return whether this process bound the session for a low-level caller, but is not acting for it."""
         is_ours = record.state == ATTACHED and record.owner_inc == self._runtime.incarnation
-        is_callers = is_ours and not self._application.is_hosts(record.session_id)
+        is_callers = is_ours and not self._application.handles.is_hosts(record.session_id)
         return is_callers and not self.is_late(record) and record.session_id not in self._runtime.owned

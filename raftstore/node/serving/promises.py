@@ -9,9 +9,9 @@ waiting.
 
 - A takeover, a new process of this node, and a revival after another node has ended the session all wait until this
   node's lease expires. No promise extends beyond that, so a crash, a pause or a partition cannot break it.
-- This process may release the session, freeze it, or end it. `Releases.give_up` first takes the session out of the
+- This process may release the session, freeze it, or end it. `Releaser.release` first takes the session out of the
   owned set, so that no further promise is made, and then waits for the last one. `ServingNode.submit` refuses any
-  operation that has not waited. `Releases.give_up_at_once` skips every session with an unexpired promise.
+  operation that has not waited.
 - This process may leave, which ends its lease immediately. Before that it empties the owned set, and waits for all
   promises.
 
@@ -106,9 +106,9 @@ class Promises:
         """Return when the promises for a withheld session have expired, or at `until_ns` if that is sooner."""
         await self._sleep_until(min(self._until_ns.get(session_id, 0), until_ns))
 
-    async def wait_for(self, request: Request) -> None:
-        """Return when the operation breaks no promise. Its session must be out of the owned set."""
-        await self._sleep_until(self._earliest_ns(request))
+    async def wait_for(self, session_id: str) -> None:
+        """Return when the session's promises have expired. It must be out of the owned set."""
+        await self._sleep_until(self._until_ns.get(session_id, 0))
 
     async def wait_for_all(self) -> None:
         """Return when all promises have expired. The owned set must be empty."""

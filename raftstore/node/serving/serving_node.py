@@ -20,9 +20,8 @@ from raftstore.node.serving.attached_gateway import AttachedGateway
 from raftstore.node.serving.departures import Departures
 from raftstore.node.serving.kept_values import KeptValues
 from raftstore.node.serving.lease_regained import LeaseRegained
-from raftstore.node.serving.open_releases import OpenReleases
 from raftstore.node.serving.promises import PROMISED, Promises
-from raftstore.node.serving.releases import Releases
+from raftstore.node.serving.releaser import Releaser
 from raftstore.ownership import ATTACHED, SessionRecord, to_session
 from raftstore.ownership.records import FROZEN
 from raftstore.ownership.sweep import TTL_EXPIRED
@@ -53,10 +52,9 @@ class ServingNode(Admission):
         self.application = Applications(self, self.dispatcher)
         self.promises = Promises(self)
         self.departures = Departures(self)
-        self.open_releases = OpenReleases(self, self.application, self.departures)
-        self.releases = Releases(self, self.application, self.promises, self.open_releases)
-        self.give_up = self.releases.give_up
-        self.lease_regained = LeaseRegained(self, self.application, self.assigned)
+        self.releaser = Releaser(self, self.application, self.promises, self.departures)
+        self.give_up = self.releaser.give_up
+        self.lease_regained = LeaseRegained(self, self.application, self.departures, self.assigned)
         self.session_locks = SessionLocks()
         self.kept_values = KeptValues(self, self.session_locks)
 
@@ -80,16 +78,18 @@ class ServingNode(Admission):
         if ticket.request.gives_up and self.promises.would_break(ticket.request):
             refusal = PROMISED
         refusal = (
-            self.application.why_refused(ticket.request) or self.kept_values.why_refused(ticket.request) or refusal
+            self.departures.why_refused(ticket.request)
+            or self.application.handles.why_refused(ticket.request)
+            or self.kept_values.why_refused(ticket.request)
+            or refusal
         )
-        refusal = self.open_releases.why_refused(ticket.request) or refusal
         if refusal is not None:
             assert refusal.reason is not None
             self.count_refusal(refusal.reason)
             ticket.answered(refusal)
             return
         if ticket.request.op.is_write:
-            self.releases.note_write(ticket)
+            self.departures.note_write(ticket)
         if ticket.request.is_in_release and self.saves_while_stopping():
             self.core.submit(ticket)
         else:
@@ -156,7 +156,7 @@ class ServingNode(Admission):
         """Ask the application what to do with a session that was bound after its caller had given up."""
         op_id = self.op_id(seq)
         self.report("LATE_COMMIT", f"{op_id}: {record.session_id} was bound after its caller gave up")
-        if self.application.is_hosts(record.session_id):
+        if self.application.handles.is_hosts(record.session_id):
             return
         self.lease_regained.note_late(record)
 

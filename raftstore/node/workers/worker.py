@@ -310,7 +310,7 @@ class RemoteWorker(HandleHolder):
         self._tell(handle)
         handle.is_asked = False
         if handle.answer is None or handle.answer.done():  # No call is waiting that would report it.
-            self._runtime.releases.note_problem(handle.session_id, ReleaseFailedError(problem))
+            self._runtime.releaser.note_problem(handle.session_id, ReleaseFailedError(problem))
         _answer(handle, problem)
 
     def _end_here(self, entry: HandleEntry) -> None:

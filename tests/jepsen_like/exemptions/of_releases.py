@@ -173,7 +173,7 @@ def due(*, takes_ms=1, troubled_ns_ago=NOW, connection=None, offered=()):
     """A release returns a last value. It counts as convicted if the history then says that the value is due."""
     world = FakeWorld(host=Fake(costs=None, release_lock_ms=0, slow_releases=0))
     process = process_in(world)
-    process.runtime.open_releases = Fake(is_offered=offered.__contains__)
+    process.runtime.departures = Fake(allows=lambda session_id, _: session_id not in offered)
     server = FakeServer(process)
     server._rng = Fake(random=returning(0.5), choice=min)
 
@@ -205,7 +205,7 @@ LAST_VALUES = [
     ),
     Border(
         Server.note_due,
-        "self.process.runtime.open_releases.is_offered(handle.session_id)",
+        "not self.process.runtime.departures.allows(handle.session_id, Act.WRITE)",
         quoting="the owner holds it back",
         inside=due(offered={"s"}),
         outside=[due(offered={"other"})],
@@ -226,11 +226,12 @@ def left_during_an_offer(*, faults=()):
     world = FakeWorld(faults=faults)
     process = process_in(world)
     process.core.submit = returning(None)
-    process.runtime.open_releases = Fake(offer=None, join=None)
+    process.runtime.hand_overs = Fake(_offer=None, _join=None)
+    process.runtime.departures = Fake(forbidding=returning(None))
     offers = Offers(process)
     offers._submit = returning(None)
     offers._versions["s"] = 1
-    offers._check_proposal(Fake(request=Fake(op=ops.leave, binds=False)))
+    offers._check_proposal(Fake(request=Fake(op=ops.leave, binds=False, session_id=None)))
     return world.violations
 
 

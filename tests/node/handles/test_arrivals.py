@@ -64,9 +64,9 @@ async def test_a_veto_lasts_until_the_next_handle_really_exists(is_worker):
         with held(server, ops.reattach) as bindings:
             server.node._call(lambda _: lose_all(server))
             await bindings.wait()
-            assert server.node._runtime.application.must_release("alice")
+            assert server.node._runtime.application.handles.must_release("alice")
         await server.arrival()
-        assert not server.node._runtime.application.is_unreleased("alice")
+        assert not server.node._runtime.application.handles.is_unreleased("alice")
 
 
 @both_hosts

@@ -7,7 +7,7 @@ import pytest
 
 from raftstore.host.release_window import WINDOW_MIN, ReleaseWindow
 from raftstore.node.handles.adoption import Adoption
-from raftstore.node.serving.releases import Releases
+from raftstore.node.serving.releaser import Releaser
 from raftstore.node.workers.worker import RemoteWorker
 from raftstore.system import throttle
 from raftstore.system.clock import SystemClock
@@ -34,7 +34,7 @@ def logins(server, **options):
 
 async def test_a_drain_begins_few_releases_in_each_iteration(monkeypatch):
     begun = Iterations()
-    begun.count_calls(monkeypatch, Releases, "give_up")
+    begun.count_calls(monkeypatch, Releaser, "give_up")
     async with servers(on_release=lambda handle: None) as (server, *_):
         await logins(server)
         assert (await server.node.drain())["moved"] == HANDLES

@@ -46,7 +46,7 @@ async def test_a_failed_logout_can_be_repeated(is_worker, on_release):
             await handle.logout()
         await is_in_state(server, SessionState.RECOVERING)
         await until(
-            lambda: not server.node._runtime.application.must_release("alice")
+            lambda: not server.node._runtime.application.handles.must_release("alice")
         )  # It can save until its release.
         if on_release:
             await has_value(server, b"last")

@@ -8,7 +8,9 @@ import pytest
 from raftstore import OutcomeUnknown, RaftstoreError, Reason, SessionState
 from raftstore.core.hand_over_messages import Declined, HandOverRequest, Released
 from raftstore.core.proposals import Request
-from raftstore.node.serving import open_releases
+from raftstore.node.moves.hand_over import owner
+from raftstore.node.serving import releaser
+from raftstore.node.serving.departures import Cause, Phase
 from raftstore.ownership.events import event_as_dict
 from raftstore.protocol import ops
 from raftstore.testing.waiting import until
@@ -21,8 +23,9 @@ pytestmark = pytest.mark.usefixtures("without_tls")
 @pytest.fixture
 def patient_owner(monkeypatch):
     """An owner then keeps a released session only for a reason other than time."""
-    monkeypatch.setattr(open_releases, "OFFER_MS", 600_000)
-    monkeypatch.setattr(open_releases, "OFFER_MAX_MS", 600_000)
+    monkeypatch.setattr(owner, "OFFER_MS", 600_000)
+    monkeypatch.setattr(owner, "OFFER_MAX_MS", 600_000)
+    monkeypatch.setattr(releaser, "OFFER_MAX_MS", 600_000)
 
 
 @asynccontextmanager
@@ -130,19 +133,20 @@ async def test_a_drain_waits_for_the_take(patient_owner):
 
 
 async def test_a_release_that_queues_behind_a_waking_hand_over_waits_for_the_take(patient_owner):
-    """The session's lock looks free between the end of one release and the start of the next."""
+    """Both are woken by the end of an earlier release, and only one of them may begin."""
     async with servers() as (old, new, _):
         await old.login()
         runtime = old.node._runtime
 
         async def end_right_after_a_release():
-            lock = runtime.releases._lock("alice")
-            async with lock:
-                await until(lambda: lock._waiters)
+            earlier = runtime.departures.queue("alice", Cause.MIGRATION)
+            earlier.phase = Phase.RELEASING  # It stands in the way, but leaves the handle live.
+            await until(lambda: earlier.waiting)
+            asyncio.get_running_loop().call_soon(runtime.departures.finish, earlier)
             await runtime.give_up(Request(ops.terminate, ("alice", 1, "QUOTA", False)))
 
         rival = asyncio.create_task(old.node._bridge.run(end_right_after_a_release()))
-        await until(runtime.releases.in_progress)
+        await until(lambda: list(runtime.departures))
         async with roaming(new) as (takes, call):
             await asyncio.sleep(0.5)
             await takes.let_through()
@@ -277,11 +281,11 @@ async def test_a_request_that_is_withdrawn_in_the_queue_disturbs_nobody():
         handle, runtime = await old.login(), old.node._runtime
         assert runtime.session_locks.take_if_free("alice")
         call = asyncio.create_task(new.reconnect(counter=1))
-        await until(lambda: runtime.open_releases.get("alice"))
+        await until(lambda: runtime.departures.find("alice", Cause.HAND_OVER))
         call.cancel()
-        await until(lambda: not runtime.open_releases.get("alice").askers)
+        await until(lambda: not runtime.departures.find("alice", Cause.HAND_OVER).askers)
         runtime.session_locks.give_back("alice")
-        await until(lambda: not runtime.open_releases.get("alice"))
+        await until(lambda: not runtime.departures.find("alice", Cause.HAND_OVER))
         assert handle
 
 

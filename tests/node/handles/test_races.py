@@ -346,7 +346,7 @@ async def test_the_request_of_a_canceled_call_does_not_let_its_twin_pass():
             winning = asyncio.create_task(winner.reconnect(token=b"first"))
             await bindings.wait()
             losing = asyncio.create_task(loser.reconnect(counter=1))
-            await until(lambda: winner.node._runtime.open_releases)
+            await until(lambda: winner.node._runtime.hand_overs.count)
         with pytest.raises(Rejected, match="OWNERSHIP_CONFLICT"):
             await losing
         assert (await winning).is_live

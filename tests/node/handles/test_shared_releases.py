@@ -6,9 +6,9 @@ from unittest.mock import patch
 import pytest
 
 from raftstore import Reason
-from raftstore.core.hand_over_messages import HandOverRequest, Released
+from raftstore.core.hand_over_messages import OFFER_MS, HandOverRequest, Released
 from raftstore.node.moves.hand_over import owner as hand_over_owner
-from raftstore.node.serving.open_releases import OFFER_MS
+from raftstore.node.serving.departures import Cause, Phase
 from tests.node.asking import ask_owner
 from tests.node.handles.rig import CALM, servers
 
@@ -92,9 +92,10 @@ async def test_a_request_that_expires_behind_another_release_takes_no_other_with
         runtime = old.node._runtime
 
         async def release_for_another_call():
-            async with runtime.releases._lock("alice"):
-                await asyncio.sleep(1.5)
-                await old.node.create("bob")  # The replica's clock moves only with an entry.
+            other = runtime.departures.queue("alice", Cause.MIGRATION)
+            other.phase = Phase.RELEASING  # It stands in the way, but leaves the handle live.
+            await asyncio.sleep(1.5)
+            runtime.departures.finish(other)
 
         proceed = queue_requests(old)
         earlier = asyncio.create_task(old.node._bridge.run(release_for_another_call()))
@@ -139,7 +140,7 @@ async def test_a_stop_waits_for_as_long_as_a_release_may_be_taken(queued, monkey
 
 @pytest.mark.parametrize(("left_ms", "for_release_s"), [(400, 0.3), (4_000, 3), (9_000, 8)])
 async def test_a_release_must_end_early_enough_for_the_take(left_ms, for_release_s):
-    async with servers() as (old, new, _):
+    async with servers(on_release=lambda _: None) as (old, new, _):
         await old.login()
         runtime = old.node._runtime
         with patch.object(runtime.application, "room_to_release", wraps=runtime.application.room_to_release) as room:
