@@ -115,7 +115,8 @@ class SessionOps(ABC):
         If the session stays on another node, this raises `Rejected`, whose `owner` names that node and whose
         `retry_after_ms` says when to retry. If the session may still arrive, for example because its owner has not
         responded, this raises `OutcomeUnknown`. In that case call it again, or `get` the session; `outcome` only knows
-        about an `attach` that took a single operation. Choose a timeout longer than the owner's `on_release` takes.
+        about an `attach` that took a single operation. If the owner's `on_release` outlasts the timeout, the retry
+        gets the session.
         """
         _CREATE.validate(create)
         fields = (session_id, binding, nonce, create, expected_epoch, ttl_ms, policy, value)
