@@ -52,4 +52,4 @@ def check_steps(process: Process) -> None:
                 process.world.violation("workers", f"{what} after the caller of that {request['op']} had gone")
         submit(ticket)
 
-    runtime.submit = check_and_submit
+    runtime.submit = check_and_submit  # type: ignore[method-assign]

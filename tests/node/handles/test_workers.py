@@ -240,7 +240,7 @@ async def test_errors_in_requests_are_named():
 
 
 async def test_a_worker_that_stops_with_a_call_in_flight_is_not_counted_as_lost():
-    """The node finishes the call after the worker has disconnected, so the worker never saw that handle."""
+    """The node cancels the call, so the life whose handle it has already ended is only detached."""
     is_releasing, may_finish = asyncio.Event(), asyncio.Event()
 
     async def release(_handle):
@@ -259,7 +259,7 @@ async def test_a_worker_that_stops_with_a_call_in_flight_is_not_counted_as_lost(
 
         async def is_detached():
             session = await server.node.get("alice")
-            return session.state is SessionState.RECOVERING and session.epoch > 1
+            return session.state is SessionState.RECOVERING and session.epoch == 1
 
         await until(is_detached)
         assert server.node.status()["counters"]["workers_lost"] == 0
