@@ -17,6 +17,8 @@ import (
 	"fmt"
 	"log"
 	"os"
+	"os/signal"
+	"syscall"
 )
 
 const maxCommand = 32768 // A longer line of input is refused.
@@ -31,9 +33,18 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
+	stopping := make(chan os.Signal, 1)
+	signal.Notify(stopping, syscall.SIGTERM)
 	go func() {
-		<-worker.Done
-		log.Fatal("the connection to the node has ended: ", worker.Err)
+		select {
+		case <-worker.Done:
+			log.Fatal("the connection to the node has ended: ", worker.Err)
+		case <-stopping:
+			if err := worker.Leave(); err != nil {
+				log.Fatal(err)
+			}
+			os.Exit(0)
+		}
 	}()
 	fmt.Println("connected")
 	handles := map[string]uint64{}

@@ -245,6 +245,24 @@ func (w *Worker) read(reader *bufio.Reader) error {
 	}
 }
 
+// Leave releases all handles, so that their sessions need not wait for the deadline. Exit afterwards.
+func (w *Worker) Leave() error {
+	if _, err := w.Call("leave", Fields{}); err != nil {
+		return err
+	}
+	w.mutex.Lock()
+	handles := w.handles
+	w.handles = map[uint64]bool{}
+	w.mutex.Unlock()
+	for handle := range handles {
+		if err := w.release(handle); err != nil {
+			return err
+		}
+	}
+	_, err := w.Call("leave", Fields{}) // By this answer the node has read the releases.
+	return err
+}
+
 // release drops a handle, and confirms that to the node (rule 4).
 func (w *Worker) release(handle uint64) error {
 	w.mutex.Lock() // It waits for the packets that are passing.

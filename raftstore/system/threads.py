@@ -71,18 +71,18 @@ class DaemonExecutor(Executor):
     def __init__(self, name: str, threads_max: int = 1) -> None:
         self._name = name
         self._threads_max = threads_max
-        self._threads = 0
+        self._started = 0  # how many threads it has
         self._unfinished: set[Future[Any]] = set()
         self._jobs: SimpleQueue[tuple[Future[Any], Callable[[], object]] | None] = SimpleQueue()
 
     def submit[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Queue a call. Only one thread may submit. Raises NoThreadError if there is no thread to make the call."""
-        if self._threads <= len(self._unfinished) and self._threads < self._threads_max:
+        if self._started <= len(self._unfinished) and self._started < self._threads_max:
             try:
                 start_thread(NodeThread(self._name, self._work, self._jobs))
-                self._threads += 1
+                self._started += 1
             except NoThreadError:
-                if not self._threads:
+                if not self._started:
                     raise
         done: Future[T] = Future()
         self._unfinished.add(done)
@@ -92,9 +92,9 @@ class DaemonExecutor(Executor):
 
     def shutdown(self, wait: bool = False, *, cancel_futures: bool = False) -> None:
         """Stop the threads after the queued jobs. This never blocks, and a later job gets a new thread."""
-        for _ in range(self._threads):
+        for _ in range(self._started):
             self._jobs.put(None)
-        self._threads = 0
+        self._started = 0
         self._jobs = SimpleQueue()
 
     @staticmethod

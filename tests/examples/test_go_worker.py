@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from raftstore import SessionState
+from raftstore.client import Client
 from raftstore.local import ChildProcess, LocalProcesses
 from raftstore.testing.waiting import until
 
@@ -142,6 +144,20 @@ async def test_no_packet_costs_the_worker_its_connection(program):
         assert "invalid" in await worker.ask(f"reconnect alice {2**64 - 1}")
         assert (await worker.ask(f"login {'~' * 64}")).startswith("serving ~")
         await worker.wait_for_packet("passed")
+
+
+async def test_it_releases_its_handles_at_sigterm(program):
+    async with LocalProcesses(1, timing=TIMING) as cluster, go_worker(program, cluster, "vpn-1") as worker:
+        assert await worker.ask("login alice") == "serving alice in epoch 1"
+        worker.process.terminate()
+        assert await asyncio.to_thread(worker.process.wait, ANSWER_WAIT_S) == 0
+        async with Client(f"unix:{cluster.config.node('vpn-1').api.path}") as client:
+
+            async def is_detached():
+                return (await client.get("alice")).state is SessionState.RECOVERING
+
+            await until(is_detached, "the detach")
+        assert "lost 1 session" not in cluster.log("vpn-1")
 
 
 def test_what_the_client_sends(go):
