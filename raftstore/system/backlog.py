@@ -6,7 +6,7 @@ from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from itertools import islice
 
-from raftstore.system.tasks import cancel_protected, start_protected
+from raftstore.system.tasks import despite_protection, start_protected
 from raftstore.system.throttle import Throttle
 
 log = logging.getLogger("raftstore.node")
@@ -81,7 +81,7 @@ class Backlog[T]:
         self._waiting.clear()
         workers, self._workers = self._workers, {}
         for worker in filter(None, workers):
-            cancel_protected(worker)
+            despite_protection(worker.cancel)
 
     async def _run(self) -> None:
         try:

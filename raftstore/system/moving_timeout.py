@@ -3,6 +3,9 @@
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from functools import partial
+
+from raftstore.system.tasks import despite_protection
 
 _TIMER_STEP_S = 0.001  # A shorter timer may fire without delay, again and again.
 
@@ -32,7 +35,7 @@ class _Watch:
         if (wait_s := self._left_s()) >= _TIMER_STEP_S:
             self._timer = self._loop.call_later(wait_s, self._check)
         else:
-            self._timeout.reschedule(self._loop.time())
+            despite_protection(partial(self._timeout.reschedule, self._loop.time()))
 
     def cancel(self) -> None:
         self._timer.cancel()  # This also breaks the cycle between the two.

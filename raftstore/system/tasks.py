@@ -1,13 +1,13 @@
 """Work that continues without its caller: background tasks, and waits that may be cancelled."""
 
 import asyncio
-from collections.abc import Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextvars import ContextVar, copy_context
 from functools import partial
 from typing import Any
 from weakref import ref
 
-_protected_by: ContextVar[object] = ContextVar("raftstore_protected_task", default=None)
+_may_cancel_protected = ContextVar("raftstore_may_cancel_protected", default=False)
 
 
 class TaskSet:
@@ -41,29 +41,27 @@ class TaskSet:
 
 
 def start_protected(work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-    """Run `work` as a task that only its own timeouts and `cancel_protected` can cancel. It must end by itself.
+    """Run `work` as a task that can be canceled only through `despite_protection`. It must end by itself.
 
     Many programs cancel all tasks of their loop when they shut down, and so does `asyncio.run`. They then wait for this
-    one instead. Its timeouts are recognized by their context, which is a copy of the task's.
+    one instead. `asyncio.timeout` cannot cancel it either, so use `moving_timeout` inside.
     """
-    context, key = copy_context(), object()
-    context.run(_protected_by.set, key)
-    task = asyncio.get_running_loop().create_task(work, context=context)
-    # A subclass would bypass the loop's task factory.
-    task.cancel = partial(_cancel_if_timed_out, ref(task), key)  # type: ignore[method-assign]
+    task = asyncio.create_task(work)
+    # A subclass would bypass the loop's task factory, and a strong reference would form a cycle.
+    task.cancel = partial(_cancel_if_allowed, ref(task))  # type: ignore[method-assign]
     return task
 
 
-def _cancel_if_timed_out(protected: ref[asyncio.Task[None]], key: object, msg: object = None) -> bool:
+def _cancel_if_allowed(protected: ref[asyncio.Task[None]], msg: object = None) -> bool:
     task = protected()
-    if task is None or _protected_by.get() is not key or asyncio.current_task(task.get_loop()) is not None:
-        return False
-    return cancel_protected(task)
+    return task is not None and _may_cancel_protected.get() and type(task).cancel(task, msg)
 
 
-def cancel_protected(task: asyncio.Task[None]) -> bool:
-    """Cancel a task, whether or not it is protected. Returns False if it has already ended."""
-    return type(task).cancel(task)
+def despite_protection(cancel: Callable[[], object]) -> None:
+    """Call `cancel`. It may cancel a protected task, and so may a callback that it schedules."""
+    context = copy_context()
+    context.run(_may_cancel_protected.set, True)
+    context.run(cancel)
 
 
 async def shielded[T](work: asyncio.Future[T]) -> T:

@@ -27,7 +27,11 @@ QUERY_S = 0.5
 
 
 def cancel_all_others():
-    others = asyncio.all_tasks() - {asyncio.current_task()}
+    return cancel_all_but(asyncio.current_task())
+
+
+def cancel_all_but(*spared):
+    others = asyncio.all_tasks() - {*spared}
     for task in others:
         task.cancel()
     return others
@@ -72,6 +76,21 @@ async def test_no_release_is_lost_at_any_step_before_its_callback(is_worker, ite
         assert cancel_all_others() >= set(closing)
         for name in names:
             await has_value(server, b"last", name)
+
+
+@both_hosts
+async def test_a_release_survives_a_cancellation_that_its_callback_has_scheduled(is_worker):
+    callback = Callback()
+
+    async def on_release(handle):
+        if not callback.calls:
+            asyncio.get_running_loop().call_soon(cancel_all_but, test)
+        return await callback.run(handle)
+
+    test = asyncio.current_task()
+    async with servers(1, is_worker=is_worker, on_release=on_release, release_veto=False) as (server,):
+        await (await server.login()).close()
+        await has_value(server, b"last")
 
 
 @both_hosts
@@ -147,8 +166,7 @@ async def test_only_the_interrupted_callback_of_a_node_runs_again():
         session = await node.create("alice", binding=address())
         detaching = asyncio.create_task(node.detach("alice", expected_version=session.state_version))
         await until(lambda: callback.calls)
-        for task in asyncio.all_tasks() - {asyncio.current_task(), detaching}:
-            task.cancel()
+        cancel_all_but(asyncio.current_task(), detaching)
         await detaching
         assert len(earlier) == 1 and callback.calls == {"alice": 2}
 
