@@ -108,7 +108,7 @@ class Server(ABC):
         self.arrivals: Counter[str] = Counter()  # how often `on_arrival` has got each session
         self.hangs_until = 0  # when its last `on_release` that hangs would end
         self._database = asyncio.Lock()  # stands for a connection that the releases share
-        self._interrupted: set[object] = set()  # the tasks that it has canceled, until their callbacks notice
+        self._interrupted: dict[object, bool] = {}  # the tasks that it has canceled, and whether a callback has noticed
         self._world = world
         self._poll_everywhere = poll_everywhere
         self._rng = Random(f"host:{world.plan.seed}:{name}")
@@ -152,10 +152,10 @@ class Server(ABC):
         self.loop.die()
 
     def cancel_tasks(self) -> None:
-        """Cancel the library's tasks that a real program would find on its loop, as it may do at SIGTERM."""
+        """Cancel the library's tasks that a real program would find on its loop, each at most once."""
         for task in self.loop.tasks():
-            if self._is_on_programs_loop(task) and task.cancel():
-                self._interrupted.add(task)
+            if task not in self._interrupted and self._is_on_programs_loop(task) and task.cancel():
+                self._interrupted[task] = False
 
     def _is_on_programs_loop(self, task: asyncio.Task[Any]) -> bool:
         """A simulated process has one loop, where a real node or connection has its own."""
@@ -268,9 +268,9 @@ class Server(ABC):
             if self.options.release_veto:
                 self.failed_releases.add(handle.session_id)
             entry |= {"outcome": "fail", "until": self._world.scheduler.now}
-            if (task := asyncio.current_task()) in self._interrupted:
-                self._interrupted.remove(task)
-                entry["is_interrupted"] = True
+            if self._interrupted.get(task := asyncio.current_task()) is False:
+                self._interrupted[task] = entry["is_interrupted"] = True
+                self._world.reached["interrupted release"] += 1
             raise
         self._released(handle)
         last_value = f"last-{watched.name}" if rng.random() < LAST_VALUES else None
@@ -294,8 +294,10 @@ class Server(ABC):
         """Spend the time of one release."""
         if takes_s >= RELEASE_MAX_S:
             self.hangs_until = max(self.hangs_until, self._world.scheduler.now + int(takes_s * 1_000) * MS)
-        await asyncio.sleep(takes_s)
         assert self._world.plan.host is not None
+        if (share := self._world.plan.host.interruptions) and self._rng.random() < share:
+            self.loop.call_later(self._rng.uniform(0, takes_s), self.cancel_tasks)
+        await asyncio.sleep(takes_s)
         for _ in range(self._world.plan.host.release_queries if self._lock_s else 0):
             async with self._database:
                 await asyncio.sleep(self._lock_s)

@@ -35,6 +35,13 @@ def test_calls_of_end_have_both_results():
     assert result.stats["reached"].keys() >= {"end True", "end False"}
 
 
+@pytest.mark.slow
+def test_servers_interrupt_their_releases():
+    result = run_plan(plan_of(3, Options(15, extras=("interruptions",))))
+    assert result.valid is True, result.line()
+    assert "interrupted release" in result.stats["reached"]
+
+
 def test_no_seed_draws_ends_unless_the_extra_is_named():
     assert not any(host.has_ends for seed in range(100) if (host := plan_of(seed, Options(10)).host))
     assert plan_of(0, Options(10, extras=("ends",))).host.has_ends
