@@ -25,9 +25,9 @@ class SteppedNode:
         self.rig = ReplicaRig()
         self.rig.configure(level=LEVEL_SERVED)
         self.requests = REQUESTS
-        raft = SimpleNamespace(sees_majority=lambda: False)  # So nothing waits for an election.
         config = SimpleNamespace(limits=LimitsTable())
-        self.core = SimpleNamespace(why_not_taken=lambda: None, replica=self.rig.replica, raft=raft, config=config)
+        self.core = SimpleNamespace(why_not_taken=lambda: None, replica=self.rig.replica, config=config)
+        self.core.is_cut_off = lambda: True  # So nothing waits for an election.
         self.releaser = self
         self.dispatcher = Dispatcher()
         self.gateway = AttachedGateway()

@@ -234,7 +234,7 @@ class Drain(DrainBase):
         if not any(map(runtime.is_node_live, runtime.machine.nodes)):
             return NO_SUCCESSOR
         # Without a majority, nobody can record the successor's death. Once this node's lease is over, it serves nobody.
-        if self._is_stopping and not runtime.core.lease.is_held and not runtime.core.raft.sees_majority():
+        if self._is_stopping and not runtime.core.lease.is_held and runtime.core.is_cut_off():
             return f"{runtime.node_id} has lost the majority"
         anchor = runtime.gateway.steering.anchor
         holder = None if anchor is None else owner_of(runtime, anchor)
@@ -422,13 +422,13 @@ class Drain(DrainBase):
         core = self._runtime.core
 
         def is_decided() -> bool:
-            return (core.raft.has_quorum and core.lease.is_held) or not core.raft.sees_majority()
+            return (core.raft.has_quorum and core.lease.is_held) or core.is_cut_off()
 
-        if self._waits_for_elections and core.raft.sees_majority():
+        if self._waits_for_elections and not core.is_cut_off():
             within_ms = self._runtime.config.timing.op_timeout_ms
             if not await polling.becomes_true(core, is_decided, within_ms):
                 self._waits_for_elections = False
-        return self._waits_for_elections and core.raft.sees_majority()
+        return self._waits_for_elections and not core.is_cut_off()
 
     async def _release_and_join(self, record: SessionRecord, target: str) -> bool:
         """Release the session, and move it with all others that are ready by then. Returns whether it has left."""

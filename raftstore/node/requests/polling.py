@@ -22,7 +22,7 @@ async def regains_quorum(core: Core, within_ms: int) -> bool:
     A stopping node needs a leader to announce that it has left.
     """
     raft = core.raft
-    await becomes_true(core, lambda: raft.leader_id is not None or not raft.sees_majority(), within_ms)
+    await becomes_true(core, lambda: raft.leader_id is not None or core.is_cut_off(), within_ms)
     return raft.has_quorum
 
 

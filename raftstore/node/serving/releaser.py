@@ -238,7 +238,7 @@ class Releaser:
             return all(departure.phase is Phase.OVER for departure in hand_overs)
 
         within_ms = OFFER_MAX_MS + core.config.timing.op_timeout_ms
-        await polling.becomes_true(core, lambda: are_over() or not core.raft.sees_majority(), within_ms)
+        await polling.becomes_true(core, lambda: are_over() or core.is_cut_off(), within_ms)
         return are_over()
 
     async def _wait_for_program(self, departure: Departure) -> bool:

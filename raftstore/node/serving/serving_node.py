@@ -101,7 +101,7 @@ class ServingNode(Admission):
         A majority without a leader is enough, because an operation waits for the election until its deadline.
         """
         core = self.core
-        return core.is_stopping and core.stopped is None and core.raft.sees_majority()
+        return core.is_stopping and core.stopped is None and not core.is_cut_off()
 
     def submit_ordered(self, ticket: Ticket) -> None:
         """Propose a failover that an operator has ordered. The order is committed, but may not be applied here yet."""

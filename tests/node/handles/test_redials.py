@@ -60,6 +60,17 @@ async def test_a_login_in_flight_outlasts_a_redial(monkeypatch):
         assert await login
 
 
+async def test_a_stop_during_a_redial_saves_its_last_values(monkeypatch):
+    async with servers(on_release=lambda _: b"last") as (down, follower, leader):
+        await down.node.stop()
+        _handle = await follower.login()
+        async with redialing(leader, monkeypatch):
+            stop = asyncio.create_task(follower.node.stop())
+            await asyncio.sleep(0.2)
+        await stop
+        assert leader.node._runtime.machine.sessions["alice"].value == b"last"
+
+
 async def test_a_node_whose_redial_fails_refuses_its_calls(monkeypatch):
     async with servers() as (down, follower, leader):
         await down.node.stop()
