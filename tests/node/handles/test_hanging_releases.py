@@ -2,13 +2,16 @@
 
 import asyncio
 import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import pytest
 
-from raftstore import BlockingSessionHost, BlockingWorkerHost, Reason, Rejected
+from raftstore import BlockingSessionHost, BlockingWorkerHost, RaftstoreError, Reason, Rejected, blocking_local_cluster
 from raftstore.host.dispatch import RELEASE_MAX_S
 from tests.node.handles.crowds import Program, Site, crowd
-from tests.node.handles.rig import address, both_hosts, servers
+from tests.node.handles.rig import CALM, address, both_hosts, servers
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 
@@ -63,3 +66,22 @@ async def test_clients_stay_served_behind_a_plain_callback_that_hangs(host, afte
             may_return.set()
             await first
         assert await roam(healthy)
+
+
+def test_a_node_keeps_acting_for_a_session_behind_a_plain_callback_that_hangs():
+    may_return, owned = threading.Event(), []
+    with blocking_local_cluster(3, timing=CALM) as nodes, ThreadPoolExecutor(1) as threads:
+        owner, other, _ = nodes.values()
+        owner.on_release(lambda session: may_return.wait())
+        for name in ("hanging", "healthy"):
+            owner.create(name, binding=address())
+        try:
+            with suppress(RaftstoreError):
+                other.attach("hanging", binding=address(), nonce=1)
+            attach = threads.submit(other.attach, "healthy", binding=address(), nonce=1)
+            while not attach.done():
+                owned.append(owner.owns("healthy"))
+                time.sleep(0.1)
+        finally:
+            may_return.set()
+        assert owned and all(owned) and isinstance(attach.exception(), Rejected)
