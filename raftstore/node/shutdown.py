@@ -63,6 +63,7 @@ class Shutdown:
     async def leave(self, drain: bool, may_announce_leave: bool) -> None:
         """Give up all sessions, tell the cluster if that is safe, and close the core."""
         core = self._runtime.core
+        await self._runtime.kept_values.wait_before_stop(self._release_timeout_ms)
         if drain and not self._runtime.config.is_sticky:  # a sticky node keeps its sessions while it is stopped
             await self._drain_before_stop()
         # The sessions are not served between their release and the `leave`, and an election would add to that time.
@@ -72,6 +73,7 @@ class Shutdown:
         self._runtime.lease_regained.cancel()
         self._takeovers.cancel()
         has_released = await self._give_up_all() and may_announce_leave
+        has_released &= not self._runtime.kept_values.unsaved  # Only this node can save them, if it is back in time.
         # From here on this node owns nothing. Only now may it announce that it has left, because the next owner may act
         # as soon as that is committed. If any step fails, the node exits silently, and the others wait until its lease
         # expires.
@@ -245,6 +247,7 @@ class LastReleases:
         if runtime.dispatcher.on_release:
             unreleased.update(departure.session_id for departure in self._unfinished())
         lost = runtime.dispatcher.losses - self._losses_before
+        lost.kept += runtime.kept_values.unsaved
         unstarted = lost.unstarted
         skipped = len(unreleased) + unstarted
         stayed = sum(one.cause is Cause.STOP and one.session_id not in unreleased for one in runtime.departures)

@@ -86,6 +86,11 @@ STOP_MUTANTS: dict[str, Defect] = {
             attribute(KeptValues, "why_refused", lambda _: lambda self, request: None),
         ),
     ),
+    "second-stop-abandons-kept-values": Defect(
+        "A stop soon after the start does not wait until the last values from the previous stop are saved.",
+        "stops",
+        edit(KeptValues.wait_before_stop, "not core.raft.sees_majority()", "True"),
+    ),
     "outdated-kept-value-is-saved": Defect(
         "A node saves a last value from its disk, although the session has had another handle since.",
         "stops",

@@ -128,6 +128,29 @@ async def test_the_values_outlast_a_start_without_a_majority():
             await has_value(other, b"last")
 
 
+@pytest.mark.parametrize("on_release", [None, lambda handle: b"later"], ids=["without a callback", "with one"])
+async def test_a_stop_right_after_the_start_saves_the_kept_values(on_release, caplog):
+    async with after_a_lone_stop(NAMES) as (stopped, other):
+        caplog.clear()
+        async with restarted(stopped, on_release=on_release):
+            pass
+        assert [(await other.node.get(name)).value for name in NAMES] == [b"last"] * len(NAMES)
+        assert not file_of(stopped).exists() and "last value" not in caplog.text
+
+
+@pytest.mark.parametrize("on_release", [None, lambda handle: b"later"], ids=["without a callback", "with one"])
+@pytest.mark.parametrize("has_majority", [False, True], ids=["no majority", "no time"])
+async def test_the_summary_counts_the_kept_values_that_still_wait(has_majority, on_release, caplog):
+    async with after_a_lone_stop(NAMES) as (stopped, other):
+        caplog.clear()
+        async with restarted(stopped, on_release=on_release) as again:
+            await (again.node.stop(release_timeout_ms=100) if has_majority else stop_alone(again))
+        [summary] = (line for line in caplog.messages if line.startswith(f"{stopped.id} is stopping"))
+        assert summary.endswith("sessions. It keeps 10 last values on disk until its next start")
+        async with restarted(stopped):
+            await has_value(other, b"last", NAMES[0])
+
+
 async def test_a_second_stop_adds_its_values_to_those_that_still_wait():
     async with after_a_lone_stop() as (stopped, other):
         async with restarted(stopped, on_release=lambda handle: b"later") as again:
