@@ -6,6 +6,7 @@ from jepsen_like.sim.patching import Defect, attribute, edit, several
 from raftstore.core.hand_over_messages import Released
 from raftstore.node.handles.reconciler import Reconciler
 from raftstore.node.handles.reconnect import Reconnect
+from raftstore.node.handles.writes import HandleWrites
 from raftstore.node.moves.claim import Claim
 from raftstore.node.moves.hand_over import owner
 from raftstore.node.moves.hand_over.owner import HandOvers
@@ -107,6 +108,16 @@ HAND_OVER_MUTANTS: dict[str, Defect] = {
         "A reconnect takes a session whose handle has been told that it ends.",
         "ends",
         edit(owner._why_not_shared, "departure.end_reason is not None and", "False and"),
+    ),
+    "timed-out-call-withdraws": Defect(
+        "An owner serves a client again after each call that was too short, so that no retry moves it.",
+        "open_release",
+        edit(Claim.run, "not self._is_out_of_time()", "True"),
+    ),
+    "end-stops-renewing": Defect(
+        "A session is renewed only during the release for a move, and expires during that for an `end`.",
+        "open_release",
+        edit(HandleWrites.may_renew, "return is_releasing", 'return entry.handle.reason == "MOVED" and is_releasing'),
     ),
     "tokens-take-turns": Defect(
         "An older token evicts a newer one if both reach the same node.",

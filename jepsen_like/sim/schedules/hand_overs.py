@@ -2,21 +2,26 @@
 
 from collections.abc import Callable
 from dataclasses import replace
+from typing import Any
 
 from jepsen_like.sim.cluster.offers import OPEN_MAX_NS
 from jepsen_like.sim.cluster.process import Process
-from jepsen_like.sim.hosts.clients import HostLoad
+from jepsen_like.sim.hosts.clients import TIMEOUTS_MS, HostLoad
 from jepsen_like.sim.hosts.end_traffic import END
 from jepsen_like.sim.machine.virtual_time import MS
 from jepsen_like.sim.plans.plan import HostSettings
 from jepsen_like.sim.schedules.script import Schedule, ScriptedRun, Usual, quiet_plan
-from raftstore.core.hand_over_messages import OFFER_MS
+from raftstore.core.hand_over_messages import HAND_OVER_AGAIN_MS, OFFER_MS
 from raftstore.node.serving.departures import Act
+from raftstore.ownership.sweep import TTL_EXPIRED
 
 LONG_LEASE_MS = 9_000  # A node that cannot reach its leader for a few seconds keeps its lease.
 SHORT_LEASE_MS = 3_000
 SLOW_RELEASE_MS = 1_500  # Meanwhile a node that is cut off notices that it has no leader.
 SETTLE_MS = 3_000
+SHORT_CALL_MS = 400
+SHORT_TTL_MS = 1_000  # A slow release outlasts it.
+RETRIES = 3
 
 
 class WithLastValue(Usual):
@@ -24,6 +29,13 @@ class WithLastValue(Usual):
 
     def random(self) -> float:
         return 0.5
+
+
+class InAHurry(Usual):
+    """Gives a call less time than a slow release takes."""
+
+    def choice(self, seq: Any) -> Any:
+        return SHORT_CALL_MS if seq is TIMEOUTS_MS else super().choice(seq)
 
 
 class Stage:
@@ -162,6 +174,28 @@ def roam_during_an_end(run: ScriptedRun) -> None:
     run.wait(SETTLE_MS)
 
 
+def roam_in_a_hurry(run: ScriptedRun) -> None:
+    """Each attempt of the client is shorter than its release, and it retries when an `attach` would be told to."""
+    stage = Stage(run)
+    server = stage.load.servers_at(stage.taker)[0]
+    for _ in range(RETRIES):
+        stage.load.arrive(server, stage.client, "reconnect", InAHurry())
+        run.wait(SHORT_CALL_MS + HAND_OVER_AGAIN_MS + 300)
+        if server.live_handles():
+            return
+    run.world.violation("open_release", f"{RETRIES} attempts have ended handles, and none has moved the session")
+
+
+def end_outlasts_the_ttl(run: ScriptedRun) -> None:
+    """Another node ends a session that its host renews."""
+    stage = Stage(run)
+    stage.load.begin(END, stage.taker, stage.client, Usual(0))
+    run.wait(SLOW_RELEASE_MS + SETTLE_MS)
+    record = stage.owner.core.replica.machine.sessions[stage.client.key]
+    if record.reason == TTL_EXPIRED:
+        run.world.violation("open_release", f"{stage.client.key} has expired during its release")
+
+
 def tokens_at_one_node(run: ScriptedRun) -> None:
     """Two requests with tokens reach the same node together."""
     stage, usual = Stage(run), Usual(0)
@@ -183,6 +217,7 @@ NO_CALLBACK = replace(_FIVE, releases=False)
 SLOW = replace(_FIVE, host=HostSettings(release_lock_ms=SLOW_RELEASE_MS))
 SLOW_ARRIVALS = replace(_FIVE, host=HostSettings(has_on_arrival=True, release_lock_ms=SLOW_RELEASE_MS))
 SLOW_AND_SHORT = SLOW.with_timing(SLOW.timing | {"lease_ttl_ms": SHORT_LEASE_MS, "op_timeout_ms": 4_000})
+SLOW_AND_RENEWED = replace(_FIVE, host=HostSettings(SHORT_TTL_MS, keep_alive=True, release_lock_ms=SLOW_RELEASE_MS))
 HAND_OVER_SCHEDULES: dict[str, Schedule] = {
     "owner-responds-before-it-stops": Schedule(SLOW, plain_roam),
     "release-closes-early": Schedule(_FIVE, take_while_the_owner_is_cut_off),
@@ -196,6 +231,8 @@ HAND_OVER_SCHEDULES: dict[str, Schedule] = {
     "value-in-hand-forgotten": Schedule(SLOW_AND_SHORT, owner_dies_after_its_response),
     "value-lost-in-a-take": Schedule(NO_CALLBACK, plain_roam),
     "kicked-session-roams": Schedule(_FIVE, roam_during_an_end),
+    "timed-out-call-withdraws": Schedule(SLOW_ARRIVALS, roam_in_a_hurry),
+    "end-stops-renewing": Schedule(SLOW_AND_RENEWED, end_outlasts_the_ttl),
     "tokens-take-turns": Schedule(_FIVE, tokens_at_one_node),
     "take-keeps-epoch": Schedule(_FIVE, plain_roam),
     "reconnect-keeps-epoch": Schedule(_FIVE, reconnect_at_the_owner),
