@@ -22,7 +22,7 @@ from raftstore.client.reading import session_from
 from raftstore.host.handle import DETACHED, BaseHandle, MakeHandle, Writes
 from raftstore.host.worker.application import WORKER_STOPPING, Application
 from raftstore.host.worker.link import NodeLink
-from raftstore.protocol.worker_wire import Message, encoded
+from raftstore.protocol.worker_wire import Message
 from raftstore.system.bridge import Bridge
 from raftstore.system.wording import counted
 
@@ -293,7 +293,7 @@ class HeldHandles:
             self.values_sent += 1
         held.is_confirmed = True
         self.confirmed += 1
-        held.link.send({"op": "released", "handle": held.number, "value": encoded(value)})
+        held.link.confirm(held.number, held.handle.session_id, value)
         self._forget(held)
 
     def _veto(self, held: Held, problem: str) -> None:

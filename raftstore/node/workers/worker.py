@@ -285,7 +285,10 @@ class RemoteWorker(HandleHolder):
     def note_answer(self, number: int, problem: str | None) -> None:
         """Handle a `released` message."""
         handle = self._handles.get(number)
-        self._lost.pop(number, None)
+        if problem is None:
+            self._lost.pop(number, None)
+        elif number in self._lost:  # It may have failed before the worker read the request, and so run once more.
+            asyncio.get_running_loop().call_later(dispatch.RELEASE_QUEUED_MAX_S, self._lost.pop, number, None)
         self._note_progress(number, is_failure=problem is not None)
         if handle is not None and problem is None:
             self.confirm_release(handle)

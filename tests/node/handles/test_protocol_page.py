@@ -48,7 +48,7 @@ async def test_the_page_lists_the_keys_of_each_response():
 
     alice = {"session_id": "alice"}
     async with opened("Node") as node, bare(node) as worker:
-        for op in ("one_by_one", "deadline"):
+        for op in ("one_by_one", "ping", "deadline"):
             await ask(op)
         await ask("blocked", is_blocked=False)
         session = (await ask("login", **alice, binding=address()._asdict()))["session"]
