@@ -37,6 +37,10 @@ CHECKS: dict[str, str] = {
         "A hook's `release` gets another gateway's binding, aborts a login needlessly, or is due only to its list "
         "although the VPN's scripts are correct. Or the hook is told that a client has not asked."
     ),
+    "last_values": (
+        "A last value is neither saved, kept on disk nor counted in a warning, although its life goes on and its "
+        "process has not crashed. Or it is only counted, although it could have been saved or kept."
+    ),
     "level": (
         "A leader raises the protocol level while a member is absent or does not support it, or the level does not "
         "rise although all members support the next one."

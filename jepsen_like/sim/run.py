@@ -45,6 +45,7 @@ from jepsen_like.sim.gateways.service import Service
 from jepsen_like.sim.gateways.visitors import Visitors
 from jepsen_like.sim.hosts.clients import HostLoad
 from jepsen_like.sim.hosts.end_calls import ends_recorded
+from jepsen_like.sim.hosts.logs import reading_logs
 from jepsen_like.sim.machine.hooks import virtual_programs
 from jepsen_like.sim.machine.kernel import virtual_clock
 from jepsen_like.sim.machine.virtual_time import MS, Spinning
@@ -121,9 +122,10 @@ class Simulation:
         logger = logging.getLogger("raftstore")
         level = logger.level
         logger.setLevel(logging.CRITICAL + 1)  # during faults, the nodes' logs would flood the screen
-        summaries = self.load.stops.reading_summaries() if isinstance(self.load, HostLoad) else nullcontext()
+        load = self.load
+        logs = reading_logs(load.stops.read, load.ledger.read) if isinstance(load, HostLoad) else nullcontext()
         try:
-            with _watchdog(world), summaries:
+            with _watchdog(world), logs:
                 self._run(script)
         except Spinning as problem:
             world.violation("spins", str(problem))

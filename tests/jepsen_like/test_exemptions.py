@@ -27,6 +27,7 @@ from tests.jepsen_like.exemptions import (
     of_calls,
     of_clusters,
     of_handles,
+    of_last_values,
     of_real_runs,
     of_releases,
     of_workers,
@@ -38,7 +39,16 @@ ROOT = Path(__file__).parents[2]
 LISTS = runpy.run_path(str(ROOT / "docs/extensions/lists.py"))
 BORDERS = [
     border
-    for module in (of_arrivals, of_calls, of_clusters, of_handles, of_real_runs, of_releases, of_workers)
+    for module in (
+        of_arrivals,
+        of_calls,
+        of_clusters,
+        of_handles,
+        of_last_values,
+        of_real_runs,
+        of_releases,
+        of_workers,
+    )
     for border in module.BORDERS
 ]
 

@@ -20,7 +20,6 @@ from jepsen_like.sim.plans.hosts import draw_keep_alive
 from jepsen_like.sim.plans.plan import Plan
 from raftstore import SessionHandle, SessionHost, WorkerHost
 from raftstore.host.dispatch import RELEASE_MAX_S, _TimedRelease
-from raftstore.node.serving.departures import Act
 
 ENDED_KEPT = 12  # how many ended handles a server keeps polling, because they must stay false
 POLL_MS = 1_000  # the interval between checks for false handles that have not ended
@@ -78,6 +77,7 @@ class Watched:
     name: str
     connection: object  # what linked its server to the node when it was opened
     is_live: bool = False
+    made: int = 0  # the index of the event in which its node has made it
     has_ended: bool = False
     false_ms: int = 0  # how long the server has run while the handle was false but had not ended
     releases: list[dict[str, Any]] = field(default_factory=list)  # the values of its `handle_release` events
@@ -103,7 +103,7 @@ class Server(ABC):
         self.bad_releases = 0  # how many upcoming releases go wrong; they hang and fail in turn, and the last fails
         self.options = options or draw_options(world.plan, name)
         self.troubled_until = 0  # when this server's last fault ends
-        self.last_values: dict[SessionHandle, int] = {}  # when `on_release` returned one, until it is due
+        self.on_last_value: Callable[[Server, Watched, str], None] = lambda *_: None  # gets those returned in time
         self.failed_releases: set[str] = set()  # the sessions whose release it has vetoed, until one succeeds
         self.arrivals: Counter[str] = Counter()  # how often `on_arrival` has got each session
         self.hangs_until = 0  # when its last `on_release` that hangs would end
@@ -207,7 +207,7 @@ class Server(ABC):
             watched = Watched(handle, f"{self.name}#{len(self._all)}", self.connection, bool(handle))
             self._all[handle] = watched
             self._asked.append(watched)
-            self._record(
+            opened = self._record(
                 "handle_opened",
                 watched,
                 live=watched.is_live,
@@ -220,6 +220,7 @@ class Server(ABC):
                 release_veto=self.options.release_veto,
                 **self._opened(watched),
             )
+            watched.made = opened["made"]
             self.loop.create_task(self._await_end(watched))
         return self._all[handle]
 
@@ -276,13 +277,12 @@ class Server(ABC):
         last_value = f"last-{watched.name}" if rng.random() < LAST_VALUES else None
         is_late = self.loop.time() - began >= RELEASE_MAX_S  # after a pause, the callback may beat its overdue timer
         entry |= {"outcome": "ok", "until": self._world.scheduler.now, "value": last_value, "is_late": is_late}
-        self.last_values.pop(handle, None)
         if not is_late:
             self.failed_releases.discard(handle.session_id)
         # Allowed by `SessionHost.__init__`: "If the callback raises or takes longer than three seconds, the session
         # stays here, and `raftstore status` names it."
         if last_value is not None and not is_late:
-            self.last_values[handle] = self._world.scheduler.now
+            self.on_last_value(self, watched, last_value)
         return None if last_value is None else last_value.encode()
 
     @property
@@ -301,21 +301,6 @@ class Server(ABC):
         for _ in range(self._world.plan.host.release_queries if self._lock_s else 0):
             async with self._database:
                 await asyncio.sleep(self._lock_s)
-
-    def note_due(self, since: int) -> None:
-        """Record that the node must have saved the last values from before `since`, if it could receive them.
-
-        Allowed by `SessionHost.__init__`: "The process crashes, or a worker loses its connection to the node."
-        """
-        for handle in [handle for handle, returned_at in self.last_values.items() if returned_at < since]:
-            # Allowed by docs/reference/hosts.md, "While a session is released": "From the end of the old handle until
-            # the new node has taken the session, the owner holds it back."
-            if not self.process.runtime.departures.allows(handle.session_id, Act.WRITE):
-                continue
-            del self.last_values[handle]
-            if self.connection is not None and self._all[handle].connection is self.connection:
-                self._world.reached["last value due"] += 1
-                self.record("host_due", handle)
 
     def record(self, f: str, handle: SessionHandle, **fields: Any) -> dict[str, Any]:
         """Add an event about one of this server's handles to the history, and return its value."""

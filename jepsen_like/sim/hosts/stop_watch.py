@@ -7,21 +7,19 @@
 `World.reached` counts the comparisons, under the names below. Each exemption quotes the manual.
 """
 
-import asyncio
 import logging
 import re
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
 from jepsen_like.history import Event
 from jepsen_like.sim.cluster.process import Process
 from jepsen_like.sim.cluster.world import World
 from jepsen_like.sim.hosts.health import HostWatch
 from jepsen_like.sim.hosts.program import Server, Watched
-from jepsen_like.sim.machine.virtual_time import MS, Life, SimLoop
+from jepsen_like.sim.machine.virtual_time import MS, Life
 from raftstore.ownership.transitions import standing
 from raftstore.status import DrainProgress
 
@@ -33,7 +31,6 @@ WAITS_COMPARED = "unserved time in a stop or drain compared"
 STOP_LIMIT_MS = 25_000  # the documented default, on the clock of the process that stops
 EXTRA_MAX_MS = 3_000  # how long a client may be unserved beyond its own callback
 PROBE_MS = 500  # how soon the first callback must end for that
-SUMMARY_LOGGERS = ("raftstore.node", "raftstore.worker")
 SUCCESS = re.compile(r"is stopping, and released \S+ sessions? in ")
 
 
@@ -76,24 +73,10 @@ class StopWatch:
         runtime.drain.run = partial(self._drain, process, runtime.drain.run)
 
     # --- summaries -------------------------------------------------------------------------------------------
-    @contextmanager
-    def reading_summaries(self) -> Iterator[None]:
-        """Read the log lines of nodes and workers, without printing them."""
-        levels = {logger: logger.level for logger in map(logging.getLogger, SUMMARY_LOGGERS)}
-        for logger in levels:
-            logger.setLevel(logging.INFO)
-            logger.addFilter(self._read)
-        try:
-            yield
-        finally:
-            for logger, level in levels.items():
-                logger.removeFilter(self._read)
-                logger.setLevel(level)
-
-    def _read(self, line: logging.LogRecord) -> bool:
+    def read(self, life: Life, line: logging.LogRecord) -> None:
+        """Read a line of that process's log."""
         if line.levelno == logging.INFO and SUCCESS.search(line.getMessage()):
-            self._successes.add(cast("SimLoop", asyncio.get_running_loop()).life)
-        return False
+            self._successes.add(life)
 
     # --- the three occasions ---------------------------------------------------------------------------------
     async def _stop_node(self, process: Process, give_up_all: Callable[[], Awaitable[bool]]) -> bool:

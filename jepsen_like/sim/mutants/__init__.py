@@ -30,6 +30,7 @@ from jepsen_like.sim.mutants.gateway import GATEWAY_MUTANTS
 from jepsen_like.sim.mutants.hand_overs import HAND_OVER_MUTANTS
 from jepsen_like.sim.mutants.health import HEALTH_MUTANTS, MODE_OF_HEALTH
 from jepsen_like.sim.mutants.host import CLAIM_MUTANTS, END_MUTANTS, HOST_MUTANTS
+from jepsen_like.sim.mutants.last_values import LAST_VALUE_MUTANTS
 from jepsen_like.sim.mutants.leadership import LEADERSHIP_MUTANTS
 from jepsen_like.sim.mutants.levels import LEVEL_MUTANTS
 from jepsen_like.sim.mutants.lifetimes import LIFETIME_MUTANTS
@@ -57,6 +58,7 @@ SUBJECTS: dict[str, dict[str, Defect]] = {
     "The rules of `attach`": ATTACH_MUTANTS,
     "`SessionHost`": HOST_MUTANTS | CLAIM_MUTANTS | END_MUTANTS,
     "Hand-overs": HAND_OVER_MUTANTS | OPEN_RELEASE_MUTANTS,
+    "Last values": LAST_VALUE_MUTANTS,
     "A call's next attempt": NEXT_ATTEMPT_MUTANTS,
     "How long a session lasts": LIFETIME_MUTANTS,
     "Handles beside `promise`": PROMISE_MUTANTS,

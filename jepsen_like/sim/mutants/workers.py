@@ -180,12 +180,12 @@ WORKER_MUTANTS: dict[str, Defect] = {
     ),
     "late-last-value-ignored": Defect(
         "A node ignores the last value from a worker that has missed its deadline.",
-        "handle_writes",
+        "last_values",
         edit(RemoteWorker.note_last_value, "number in self._lost", "False"),
     ),
     "last-value-waits-for-a-move": Defect(
         "A last value stays in memory until its session is moved or bound again.",
-        "handle_writes",
+        "last_values",
         attribute(HandleReleases, "_save_soon", lambda _: lambda self, entry: None),
     ),
 }

@@ -10,6 +10,7 @@ from jepsen_like.sim.schedules.gateways import GATEWAY_SCHEDULES
 from jepsen_like.sim.schedules.hand_overs import HAND_OVER_SCHEDULES
 from jepsen_like.sim.schedules.hosts import HOST_SCHEDULES
 from jepsen_like.sim.schedules.kept_values import KEPT_VALUE_SCHEDULES
+from jepsen_like.sim.schedules.last_values import LAST_VALUE_SCHEDULES
 from jepsen_like.sim.schedules.leadership import LEADERSHIP_SCHEDULES
 from jepsen_like.sim.schedules.levels import LEVEL_SCHEDULES
 from jepsen_like.sim.schedules.losses import LOSS_SCHEDULES
@@ -35,6 +36,7 @@ SCHEDULES: dict[str, Schedule] = {
     **HAND_OVER_SCHEDULES,
     **HOST_SCHEDULES,
     **KEPT_VALUE_SCHEDULES,
+    **LAST_VALUE_SCHEDULES,
     **LEADERSHIP_SCHEDULES,
     **LEVEL_SCHEDULES,
     **LOSS_SCHEDULES,

@@ -45,7 +45,8 @@ class WorkerLoad(HostLoad):
         workers = self._workers.setdefault(process.node_id, [])
         name = f"{process.node_id}/worker-{len(workers) + 1}"
         worker = WorkerProgram(self.world, process, name, self._poll, self._lapsed, options)
-        worker.stop_host = partial(self.stops.stop_worker, worker, worker.stop_host)
+        worker.stop_host = partial(self.ledger.stop, worker, partial(self.stops.stop_worker, worker, worker.stop_host))
+        worker.on_last_value, worker.on_value_read = self.ledger.returned, self.ledger.received
         workers.append(worker)
         self._servers.append(worker)
         return worker

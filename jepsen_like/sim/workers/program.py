@@ -52,9 +52,9 @@ class _SimHost(WorkerHost):
 
 
 class _SimLink(WorkerLink):
-    def __init__(self, process: Process, name: str, on_call: Callable[[Process, Message], None]) -> None:
-        super().__init__(process.node.asked_by(name))
-        self._on_call = on_call
+    def __init__(self, process: Process, program: WorkerProgram) -> None:
+        super().__init__(process.node.asked_by(program.name))
+        self._program = program
         self._process = process
         self._refusals = 0
         self.callers = Callers()
@@ -81,7 +81,7 @@ class _SimLink(WorkerLink):
         return answer
 
     def _start(self, call: OpenCall) -> None:
-        self._on_call(self._process, call.request)
+        self._program.note_receiver(self._process, call.request)
         host = self._process.world.plan.host
         if host is not None and host.costs is not None:
             self._process.loop.spend(host.costs.call_ms * MS)
@@ -99,6 +99,7 @@ class _SimLink(WorkerLink):
         if (value := message.get("value")) is not None:
             answer, process = {"value": b64decode(value).decode()}, self._process
             process.world.record("observer", "info", "host_answer", value=answer, node=process.node_id)
+            self._program.on_value_read(process, answer["value"])
         super()._released(message)
 
     def broken(self, problem: str) -> None:
@@ -137,6 +138,7 @@ class WorkerProgram(Server):
         self.stopped_at = 0  # when it was last paused or killed
         self.is_stopping = False
         self.covered_since = 0  # when its current, unbroken series of deadlines began
+        self.on_value_read: Callable[[Process, str], None] = lambda *_: None  # gets each last value that a node reads
         self._on_lapse = on_lapse
         self._until_ns = 0  # its current deadline, as last observed
         self._gaps: list[tuple[int, int]] = []  # from when until when it was without a deadline, except for now
@@ -218,13 +220,14 @@ class WorkerProgram(Server):
         if process is None or process not in self._world.serving():
             raise ConnectionRefusedError("the node is not running")
         links: list[_SimLink] = []
-        process.loop.run(lambda: links.append(_SimLink(process, self.name, self._note_receiver)))
+        process.loop.run(lambda: links.append(_SimLink(process, self)))
         self.process, self.socket = process, SocketEnd(scheduler, self._connection_loop, protocol)
         self._callers = links[0].callers
         join(self.socket, SocketEnd(scheduler, process.loop, links[0]))
 
     # --- recording -------------------------------------------------------------------------------------------
-    def _note_receiver(self, process: Process, request: Message) -> None:
+    def note_receiver(self, process: Process, request: Message) -> None:
+        """Remember which process has got this call."""
         if request["op"] in ("login", "reconnect", "get"):
             subject = request["session_id"] if request["op"] == "get" else request["binding"]["transport_id"]
             self._receivers[subject] = process, self._world.scheduler.now

@@ -49,13 +49,6 @@ def renewal(ms, until_ms):
     return event(ms, "host_renew", state_version=1, until=until_ms * MS)
 
 
-def refused(value, reason):
-    call = {"key": "s", "node": "n1", "process": 1}
-    arguments = {"expected_version": 1} | ({} if value is None else {"value": value})
-    invocation = at(40, "invoke", "set_value", value=arguments, **call)
-    return invocation, at(45, "fail", "set_value", value={"reason": reason}, **call)
-
-
 def freeze(ms, version):
     return transition(ms, version, "Frozen", "freeze", "FROZEN")
 
@@ -70,7 +63,6 @@ LATE_BINDING = transition(40, 2, "Reattached", "reconnect", value="key")
 DETACH = transition(20, 2, "Detached", "detach", "RECOVERING", value=None)
 RELEASE = release()
 LAPSE = event(25, "handle_lapsed", handle="first")
-UNSAVED = event(35, "host_unsaved", value="last")
 ARRIVAL = opened(40, 1, "second")
 PROPOSAL = event(40, "host_hands_on", state_version=1)
 SET = (event(15, "host_set", value="a"), stored(20, 2, "a"))
@@ -93,19 +85,17 @@ CASES = {
         [*SET, ended_at_node(25, 2), RELEASE, MOVED, freeze(50, 3)],
         [VALUE_LOST],
     ),
-    "set_value makes a last value obsolete": ([ended_at_node(18, 1), *SET, RELEASE, DUE], []),
-    "set_value precedes the end": ([*SET, ended_at_node(25, 2), RELEASE, DUE], [VALUE_LOST]),
     "a move precedes a lost worker's answer": ([LAPSE, RELEASE, MOVED, PROPOSAL, answer(45), freeze(50, 2)], []),
     "a move follows a lost worker's answer": (
         [LAPSE, RELEASE, MOVED, answer(35), PROPOSAL, freeze(50, 2)],
         [VALUE_LOST],
     ),
-    "an arrival precedes a lost worker's answer": ([LAPSE, RELEASE, *ARRIVAL, answer(45), DUE], []),
-    "an arrival follows a lost worker's answer": ([LAPSE, RELEASE, answer(35), *ARRIVAL, DUE], [VALUE_LOST]),
-    "an arrival follows a failed write": ([RELEASE, UNSAVED, *ARRIVAL, DUE], []),
-    "an arrival follows a late release": ([release(is_late=True), *ARRIVAL, DUE], []),
-    "an arrival overtakes a last value": ([RELEASE, *ARRIVAL, DUE], [VALUE_LOST]),
-    "a failed write, an arrival and a move": ([RELEASE, MOVED, UNSAVED, *ARRIVAL, freeze(50, 2)], []),
+    "an arrival precedes a lost worker's answer": ([LAPSE, RELEASE, MOVED, *ARRIVAL, answer(45), freeze(50, 2)], []),
+    "an arrival follows a lost worker's answer": (
+        [LAPSE, RELEASE, MOVED, answer(35), *ARRIVAL, freeze(50, 2)],
+        [VALUE_LOST],
+    ),
+    "an arrival follows a late release": ([release(is_late=True), MOVED, *ARRIVAL, freeze(50, 2)], []),
     "an arrival and a move overtake a last value": ([RELEASE, MOVED, *ARRIVAL, freeze(50, 2)], [VALUE_LOST]),
     "the next handle replaces a saved last value": (
         [RELEASE, MOVED, stored(35, 2, "last"), *opened(40, 2, "second"), stored(45, 3, "a"), freeze(50, 4)],
@@ -116,14 +106,6 @@ CASES = {
         [RELEASE, MOVED, LATE_BINDING, *opened(45, 2, "second"), stored(50, 3, "last"), freeze(60, 4)],
         [VALUE_LOST],
     ),
-    "a last value is saved": ([DETACH, RELEASE, stored(40, 3, "last"), DUE], []),
-    "a last value is overdue": ([DETACH, RELEASE, DUE], [VALUE_LOST]),
-    "a last value comes after the expiry": ([RELEASE, *refused("last", "SESSION_EXPIRED"), DUE], []),
-    "a last value is refused for a passing reason": ([RELEASE, *refused("last", "OVERLOADED"), DUE], [VALUE_LOST]),
-    "a write without a value comes after the expiry": ([RELEASE, *refused(None, "SESSION_EXPIRED"), DUE], [VALUE_LOST]),
-    "a last value is not due yet": ([DETACH, RELEASE], []),
-    "a last value follows a reconnect": ([*RECONNECT, RELEASE, DUE], []),
-    "a last value follows an unseen arrival": ([LAPSE, event(28, "host_made", state_version=1), RELEASE, DUE], []),
     "a logout ends the life": ([logout(10, "ok"), transition(12, 2, "Terminated", "terminate", "TERMINATED")], []),
     "a logout only detaches": ([logout(18, "ok"), DETACH], [STILL_ALIVE]),
     "a logout claims an end": ([logout(10, "fail", "SESSION_TERMINATED"), *RECONNECT], [STILL_ALIVE]),

@@ -103,10 +103,10 @@ def process_in(world, record=None, *, paused_until=0, is_stopping=False, own_unt
     return process
 
 
-def health_of(process, servers=()):
+def health_of(process):
     """Return the real watch of a process that has been as it is now since the world began."""
     world = process.world
-    nodes = HostWatch(world, returning(servers))
+    nodes = HostWatch(world)
     nodes.started(process)
     now, world.scheduler.now = world.scheduler.now, 0
     nodes.has_had_majority_since(process, 0)

@@ -1,7 +1,8 @@
 """The borders of the checkers of handles, and of their values and lifetimes."""
 
+from functools import partial
+
 from jepsen_like.checkers import handle_values, handle_writes, handles, lifetimes
-from tests.jepsen_like.checkers.short_histories import at
 from tests.jepsen_like.exemptions.border import Border
 from tests.jepsen_like.exemptions.events import (
     birth,
@@ -105,8 +106,10 @@ HANDLES = [
 # --- handle_writes ----------------------------------------------------------------------------------------------------
 written = judged_by(handle_writes, birth(), handle())
 DUE = of_handle(90, "host_due")
-overdue = judged_by(handle_writes, birth(), handle(), release(30), DUE)
-moved = judged_by(handle_writes, birth(), handle(), release(30), of_handle(31, "handle_ended", reason="MOVED"))
+MOVED = of_handle(31, "handle_ended", reason="MOVED")
+moved = judged_by(handle_writes, birth(), handle(), release(30), MOVED)
+left = judged_by(handle_writes, birth(), handle(), MOVED, frozen(90))
+overtaken = partial(left, release(30))
 LAPSE = of_handle(25, "handle_lapsed")
 ARRIVAL = handle(40, "second")
 SET = [event(15, "host_set", value="a"), stored(20, "a")]
@@ -123,18 +126,8 @@ def proposal(ms):
     return event(ms, "host_hands_on", state_version=1)
 
 
-def loss(ms, key="s", members=("n1", "n2")):
-    return event(ms, "owner_lost", key=key, members=list(members))
-
-
 def logout(outcome, reason, *, has_expired):
     return of_handle(10, "host_logout", outcome=outcome, reason=reason, until=15 * MS, has_expired=has_expired)
-
-
-def refused_write(value, reason):
-    caller = {"key": "s", "node": "n1", "process": 1}
-    invocation = at(40, "invoke", "set_value", value={"expected_version": 1, "value": value}, **caller)
-    return [invocation, at(45, "fail", "set_value", value={"reason": reason}, **caller)]
 
 
 WRITES = [
@@ -142,8 +135,13 @@ WRITES = [
         handle_writes._has_rotted,
         'rot["value"]["detail"] == place and opened["index"] < rot["index"] < until["index"]',
         quoting="Memory is not corrupted",
-        inside=overdue(rot(89)),
-        outside=[overdue(rot(0)), overdue(rot(91)), overdue(rot(89, "s at n2")), overdue(rot(89, "other at n1"))],
+        inside=overtaken(rot(89)),
+        outside=[
+            overtaken(rot(0)),
+            overtaken(rot(91)),
+            overtaken(rot(89, "s at n2")),
+            overtaken(rot(89, "other at n1")),
+        ],
     ),
     Border(
         handle_writes._was_settled,
@@ -182,51 +180,18 @@ WRITES = [
         outside=[moved(LAPSE, answer(39), proposal(40), frozen(50)), moved(proposal(40), answer(41), frozen(50))],
     ),
     Border(
-        handle_writes._overdue_last_values,
-        "_version(one) in own or _is_earlier_write(handle, one)",
-        quoting=CHANGES_FIRST,
-        inside=overdue(ended_at_node(19), SET),
-        outside=[
-            overdue(SET, ended_at_node(21, 2)),
-            overdue(ended_at_node(19), of_handle(15, "host_save", value="a"), stored(20, "a")),
-        ],
-    ),
-    Border(
-        handle_writes._overdue_last_values,
-        "last_value in traces.refused_as_expired",
-        inside=overdue(refused_write("last", "SESSION_EXPIRED")),
-        outside=[overdue(refused_write("last", "OVERLOADED")), overdue(refused_write("other", "SESSION_EXPIRED"))],
-    ),
-    Border(
-        handle_writes._has_ended_with_owner,
-        'any(loss["key"] == opened["key"] and opened["index"] < loss["index"] < until["index"] for loss in losses)',
-        quoting="`OWNER_LOST`",
-        inside=overdue(loss(89)),
-        outside=[overdue(loss(0)), overdue(loss(91)), overdue(loss(89, "other")), overdue(loss(89, members=["n1"]))],
-    ),
-    Border(
         handle_writes._is_superseded,
         'handle.has_lapsed_by(one) and one["index"] < answered',
         quoting="A worker misses its deadline",
-        inside=overdue(LAPSE, ARRIVAL, answer(41)),
-        outside=[overdue(LAPSE, answer(39), ARRIVAL), overdue(ARRIVAL, answer(41))],
+        inside=overtaken(LAPSE, ARRIVAL, answer(41)),
+        outside=[overtaken(LAPSE, answer(39), ARRIVAL), overtaken(ARRIVAL, answer(41))],
     ),
     Border(
         handle_writes._is_superseded,
         'here and handle.releases[-1]["value"]["is_late"]',
         quoting="takes longer than three seconds",
-        inside=written(release(30, is_late=True), ARRIVAL, DUE),
-        outside=[overdue(ARRIVAL), written(release(30, is_late=True), handle(40, "second", node="n2"), DUE)],
-    ),
-    Border(
-        handle_writes._is_superseded,
-        'traces.first("host_unsaved", opened["key"], value=value) < one["index"]',
-        quoting="The cluster cannot save it",
-        inside=overdue(event(39, "host_unsaved", value="last"), ARRIVAL),
-        outside=[
-            overdue(event(41, "host_unsaved", value="last"), ARRIVAL),
-            overdue(event(39, "host_unsaved", value="other"), ARRIVAL),
-        ],
+        inside=left(release(30, is_late=True), ARRIVAL),
+        outside=[overtaken(ARRIVAL), left(release(30, is_late=True), handle(40, "second", node="n2"))],
     ),
     Border(
         handle_writes._logouts,

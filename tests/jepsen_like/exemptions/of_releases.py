@@ -1,9 +1,8 @@
-"""The borders of the checks of stops, drains and open releases, and of the record that a last value is due."""
+"""The borders of the checks of stops, drains and open releases."""
 
 from jepsen_like.sim.cluster.offers import Offers
 from jepsen_like.sim.hosts import stop_watch
-from jepsen_like.sim.hosts.health import HostWatch
-from jepsen_like.sim.hosts.program import Server, Watched
+from jepsen_like.sim.hosts.program import Watched
 from jepsen_like.sim.hosts.stop_watch import Departure, StopWatch
 from jepsen_like.sim.machine.virtual_time import MS
 from raftstore.protocol import ops
@@ -11,7 +10,6 @@ from tests.jepsen_like.exemptions.border import Border, case
 from tests.jepsen_like.exemptions.events import event, handle, of_handle, rot, stored, transition
 from tests.jepsen_like.exemptions.fakes import (
     DEADLINE_MS,
-    LEASE_MS,
     NOW,
     NOW_MS,
     Fake,
@@ -164,61 +162,6 @@ STOPS = [
     ),
 ]
 
-# --- when a last value is due -----------------------------------------------------------------------------------------
-TIMEOUT_NS = (DEADLINE_MS + 2 * LEASE_MS) * MS
-
-
-@case
-def due(*, takes_ms=1, troubled_ns_ago=NOW, connection=None, offered=()):
-    """A release returns a last value. It counts as convicted if the history then says that the value is due."""
-    world = FakeWorld(host=Fake(costs=None, release_lock_ms=0, slow_releases=0))
-    process = process_in(world)
-    process.runtime.departures = Fake(allows=lambda session_id, _: session_id not in offered)
-    server = FakeServer(process)
-    server._rng = Fake(random=returning(0.5), choice=min)
-
-    async def work(takes_s):
-        world.advance_to(NOW + takes_ms * MS)
-
-    server._work = work
-    finish(server._release(serve(server, connection).handle))
-    world.advance_to(world.scheduler.now + TIMEOUT_NS + 1)
-    server.troubled_until = world.scheduler.now - troubled_ns_ago
-    health_of(process, [server])._poll()
-    return "host_due" in server.events
-
-
-LAST_VALUES = [
-    Border(
-        Server._release,
-        "last_value is not None and not is_late",
-        quoting=TOO_SLOW,
-        inside=due(takes_ms=3_000),
-        outside=[due(takes_ms=2_999)],
-    ),
-    Border(
-        Server.note_due,
-        "self._all[handle].connection is self.connection",
-        quoting=CRASHES,
-        inside=due(connection="an earlier one"),
-        outside=[due()],
-    ),
-    Border(
-        Server.note_due,
-        "not self.process.runtime.departures.allows(handle.session_id, Act.WRITE)",
-        quoting="the owner holds it back",
-        inside=due(offered={"s"}),
-        outside=[due(offered={"other"})],
-    ),
-    Border(
-        HostWatch._poll,
-        "server.troubled_until < since",
-        quoting=(CRASHES, "A worker misses its deadline"),
-        inside=due(troubled_ns_ago=TIMEOUT_NS),
-        outside=[due(troubled_ns_ago=TIMEOUT_NS + 1)],
-    ),
-]
-
 
 # --- open releases ----------------------------------------------------------------------------------------------------
 @case
@@ -244,4 +187,4 @@ OPEN_RELEASES = [
     ),
 ]
 
-BORDERS = [*STOPS, *LAST_VALUES, *OPEN_RELEASES]
+BORDERS = [*STOPS, *OPEN_RELEASES]

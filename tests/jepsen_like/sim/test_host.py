@@ -1,14 +1,12 @@
 """Tests of the simulator's servers on `SessionHost`."""
 
-from unittest.mock import AsyncMock, Mock
-
 import pytest
 
 from jepsen_like.sim.detection.scenes import busy_claimants, busy_enders, busy_servers
-from jepsen_like.sim.hosts.program import Server, draw_options
+from jepsen_like.sim.hosts.program import draw_options
 from jepsen_like.sim.plans.bounds import BACKLOG_WORKERS, HOST_BOUNDS
 from jepsen_like.sim.plans.extras import with_extras
-from jepsen_like.sim.plans.plan import UPGRADE, HostSettings, draw
+from jepsen_like.sim.plans.plan import UPGRADE, draw
 from jepsen_like.sim.run import Options, plan_of, run_plan
 
 
@@ -58,25 +56,6 @@ def test_some_hosts_and_workers_draw_claims_unless_the_extras_are_named():
     assert {host.workers > 0 for host in hosts if host is not None and host.has_claims} == {False, True}
     assert not any(plan_of(seed, Options(10, extras=("workers",))).host.has_claims for seed in range(20))
     assert plan_of(0, Options(10, extras=("claims",))).host.has_claims
-
-
-@pytest.mark.parametrize(("lasts_s", "is_due"), [(2.99, True), (3.0, False)])
-async def test_a_last_value_becomes_due_unless_its_release_has_timed_out(lasts_s, is_due):
-    server = Mock(last_values={}, bad_releases=0, _work=AsyncMock())
-    server._world.scheduler.now = server.loop.time.return_value = server._rng.choice.return_value = 0
-    server._rng.random.return_value = 0.5
-    server._record.return_value = {}
-    server._world.is_ending = False
-    server._world.plan.host = HostSettings()
-
-    def pause(_handle):
-        server.loop.time.return_value = lasts_s
-        server._world.scheduler.now = int(lasts_s * 1e9)
-
-    server._released = pause
-    handle = Mock()
-    assert await Server._release(server, handle) is not None
-    assert (handle in server.last_values) == is_due
 
 
 def test_a_fair_share_of_seeds_has_a_host():
