@@ -9,7 +9,7 @@ import pytest
 
 from jepsen_like.sim.releases import NEW, OLD, two_releases
 from raftstore.core import lease, levels, membership
-from raftstore.core.hand_over_messages import HandOverRequest
+from raftstore.core.hand_over_messages import HandOverRequest, as_message
 from raftstore.core.leadership import Leadership
 from raftstore.core.peer_exchange import PROTOCOL
 from raftstore.members import HOLD_VARIABLE, LEVEL_MIN
@@ -170,7 +170,7 @@ def test_an_upgraded_leader_waits_for_no_held_member_that_is_gone(mixed):
 @pytest.mark.parametrize(
     ("request_", "response"),
     [
-        (HandOverRequest("alice", number=7).as_message(), "declined"),
+        (as_message(HandOverRequest("alice", number=7)), "declined"),
         (
             {"type": "hand_over", "number": 7, "session_id": b"alice", "token": b""}
             | dict.fromkeys(["nonce", "deadline_ms", "is_certain", "epoch"], 0),
@@ -184,6 +184,7 @@ def test_a_request_for_a_session_is_declined_at_any_level(mixed, monkeypatch, re
     monkeypatch.setattr(type(node.cor.journal), "level", LEVEL_MIN)
     monkeypatch.setattr(node, "send", lambda _, payload: sent.append(PROTOCOL.decode(payload)))
     node.cor.exchange.receive("vpn-1", PROTOCOL.encode(request_, NEW))
+    node.cor.end_of_inputs()
     [answer] = sent
     assert (answer["type"], answer["number"]) == (response, 7)
     assert answer["reason"] and answer["detail"]  # Without either, the asker would believe that the session has moved.

@@ -77,6 +77,7 @@ HOST_BOUNDS: dict[str, tuple[int, ...]] = {  # more of all kinds, which only see
     "raftstore.node.event_log.SECURITY_EVENTS_MAX": (1,),
     "raftstore.core.membership.REQUESTS_MAX": (1,),
     "raftstore.core.peer_exchange.HAND_OVERS_MAX": (1, 2),
+    "raftstore.core.hand_over_messages.ROWS_MAX": (1, 2),
     "raftstore.core.proposals.UNKNOWN_OPS_MAX": (2, 8),
     "raftstore.core.proposals.PRIORITY_OPS_MAX": (2, 8),
     "raftstore.ownership.sessions.PAGE_IDS_MAX": (2, 4),

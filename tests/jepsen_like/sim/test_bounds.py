@@ -46,7 +46,7 @@ EXEMPT = {  # patterns for the end of a name, by reason
         *("references._ONLY_KEPT", "last_values.FORMAT", "last_values._DIGEST_BYTES", "last_values._FRAME_BYTES_MAX"),
     ),
     "It limits the size of one value, and no queue or batch.": (
-        *("*PROBLEM_CHARS_MAX", "DETAIL_BYTES_MAX", "TOKEN_BYTES_MAX", "WORKER_LINE_BYTES_MAX"),
+        *("*PROBLEM_CHARS_MAX", "DETAIL_CHARS_MAX", "TOKEN_BYTES_MAX", "WORKER_LINE_BYTES_MAX"),
         *("SNAPSHOT_INDEX_MAX", "TERM_LEAP_MAX", "snapshot.VERSION_MAX", "INCARNATION_MAX"),
         *("ARRAY_ITEMS_MAX", "RENEWAL_GROUP_BYTES_MAX", "WORKER_SKIPPED_BYTES_MAX"),
     ),
