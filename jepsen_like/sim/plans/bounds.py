@@ -77,7 +77,6 @@ HOST_BOUNDS: dict[str, tuple[int, ...]] = {  # more of all kinds, which only see
     "raftstore.node.event_log.SECURITY_EVENTS_MAX": (1,),
     "raftstore.core.membership.REQUESTS_MAX": (1,),
     "raftstore.core.peer_exchange.HAND_OVERS_MAX": (1, 2),
-    "raftstore.core.hand_over_messages.ROWS_MAX": (1, 2),
     "raftstore.core.proposals.UNKNOWN_OPS_MAX": (2, 8),
     "raftstore.core.proposals.PRIORITY_OPS_MAX": (2, 8),
     "raftstore.ownership.sessions.PAGE_IDS_MAX": (2, 4),
@@ -109,6 +108,7 @@ HOST_BOUNDS: dict[str, tuple[int, ...]] = {  # more of all kinds, which only see
     "raftstore.host.slots.LISTING_SLOTS_MAX": (1,),
     "raftstore.node.handles.holder.PAGE_SESSIONS_MAX": (1, 3),
     "raftstore.node.serving.kept_values.SAVES_AT_ONCE": (1,),
+    "raftstore.core.hand_over_messages.ROWS_MAX": (1, 2),
 }
 # Seeds without hosts shrink the original of this copy, and the pinned ones among them need the copy as it is.
 KEPT_COPIES = ("raftstore.node.serving.lease_regained.LATE_BINDINGS_MAX",)
