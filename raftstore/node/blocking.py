@@ -4,11 +4,12 @@ It awaits the methods of a `Node` on an event loop in a dedicated thread. No app
 every call meets its timeout. Callbacks run on other threads (callback_threads.py).
 """
 
-import asyncio
 import functools
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Concatenate, Self, cast, overload
+
+from uvloop import new_event_loop
 
 from raftstore.config import ClusterConfig
 from raftstore.errors import Unavailable
@@ -133,7 +134,7 @@ class BlockingNode(Unique):
         """Start the node, and return when it is ready. See `Node.start`."""
         if self._calls.thread is not None:  # A second loop would replace the one that the node runs on.
             raise Unavailable(Reason.NODE_STOPPING, f"{self._node.node_id} was already started once; create a new node")
-        self._calls.start(asyncio.new_event_loop())  # Not in the constructor, because the program may fork in between.
+        self._calls.start(new_event_loop())  # Not in the constructor, because the program may fork in between.
         try:
             self._callbacks.start()
             self._at_exit.arm(self.stop)

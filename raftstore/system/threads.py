@@ -12,10 +12,10 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Executor, Future, InvalidStateError
+from concurrent.futures import CancelledError, Executor, Future
 from functools import partial
 from queue import SimpleQueue
-from typing import Any
+from typing import Any, cast
 
 from raftstore.errors import ConfigError, Unavailable
 from raftstore.types import Reason
@@ -127,6 +127,84 @@ def loop_has_ended() -> Unavailable:
     return Unavailable(Reason.NODE_STOPPING, "the node's event loop has stopped")
 
 
+class LoopCall[T]:
+    """A coroutine that runs on a loop, while one other thread waits for it.
+
+    `asyncio.run_coroutine_threadsafe` does the same with two futures and three iterations of the loop, which cost more
+    than waking the two threads does.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        work: Coroutine[object, None, T],
+        on_finished: Callable[[LoopCall[T]], None],
+    ) -> None:
+        self._loop = loop
+        self._work = work
+        self._on_finished = on_finished
+        self._outcomes: SimpleQueue[tuple[T | None, BaseException | None]] = SimpleQueue()  # The first one counts.
+        self._task: asyncio.Task[None] | None = None
+        self._has_finished = False
+        self._is_cancelled = False
+
+    # --- in the caller's thread
+    def result(self) -> T:
+        """Block until the coroutine has finished, and return its result or raise its error. Call this once."""
+        result, problem = self._outcomes.get()
+        if problem is None:
+            return cast(T, result)
+        try:
+            raise problem
+        finally:
+            del problem  # Its traceback refers to this frame, and only the collector could free that cycle.
+
+    def cancel(self) -> None:
+        """Cancel the coroutine, unless it has finished. If it has not begun, it never does."""
+        if not self._has_finished:
+            self._is_cancelled = True
+            with contextlib.suppress(RuntimeError):  # The loop is closed.
+                self._loop.call_soon_threadsafe(self._cancel_task)
+
+    # --- on the loop
+    def start(self) -> None:
+        """Take the coroutine's first step now, because many need no second one."""
+        if self._is_cancelled:
+            self._work.close()
+            self._finish(None, CancelledError())
+        else:
+            self._task = asyncio.Task(self._run(), loop=self._loop, eager_start=True)
+
+    async def _run(self) -> None:
+        try:
+            result = await self._work
+        except GeneratorExit, KeyboardInterrupt, SystemExit:  # The loop is ending, and that answers the caller.
+            raise
+        except asyncio.CancelledError:
+            self._finish(None, CancelledError())
+        except BaseException as problem:
+            self._finish(None, problem)
+        else:
+            self._finish(result, None)
+
+    def _cancel_task(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    # --- in any thread
+    def abandon(self) -> None:
+        """Close the coroutine and fail the call, because the loop has ended."""
+        for coroutine in filter(None, (self._work, self._task and self._task.get_coro())):
+            with contextlib.suppress(RuntimeError, ValueError):  # Its clean-up needs the loop, or it is being closed.
+                coroutine.close()
+        self._finish(None, loop_has_ended())
+
+    def _finish(self, result: T | None, problem: BaseException | None) -> None:
+        self._has_finished = True
+        self._on_finished(self)
+        self._outcomes.put((result, problem))
+
+
 class LoopThread:
     """An event loop in a dedicated thread. However that thread exits, all pending callers get an error.
 
@@ -142,7 +220,7 @@ class LoopThread:
         self.has_ended = False
         self.ended: Future[None] = Future()  # done when the loop is closed and all callers have their errors
         self.ended.set_running_or_notify_cancel()  # Waiters must not be able to cancel it.
-        self._awaited: dict[Future[Any], Coroutine[object, None, object]] = {}
+        self._unfinished: set[LoopCall[Any]] = set()
         self._stopping: asyncio.Task[None] | None = None
 
     @property
@@ -167,18 +245,17 @@ class LoopThread:
             raise
         self.thread = thread
 
-    def submit[T](self, work: Coroutine[object, None, T]) -> Future[T]:
-        """Run a coroutine on the loop. Its future fails with Unavailable if the loop ends first."""
+    def submit[T](self, work: Coroutine[object, None, T]) -> LoopCall[T]:
+        """Run a coroutine on the loop, in a copy of this context. It fails with Unavailable if the loop ends first."""
+        call = LoopCall(self.loop, work, self._unfinished.discard)
+        self._unfinished.add(call)
         try:
-            done = asyncio.run_coroutine_threadsafe(work, self.loop)
-        except RuntimeError:
-            work.close()
-            raise loop_has_ended() from None
-        self._awaited[done] = work
-        done.add_done_callback(self._awaited.pop)
+            self.loop.call_soon_threadsafe(call.start)
+        except RuntimeError:  # The loop is closed.
+            call.abandon()
         if self.has_ended:  # `_end` may have missed this one.
-            _fail(done, work)
-        return done
+            call.abandon()
+        return call
 
     def stop(self, grace_s: float = 0) -> None:
         """Stop the loop once its tasks finish, or after `grace_s` seconds. This does not block."""
@@ -214,13 +291,6 @@ class LoopThread:
         try:
             self.loop.close()
         finally:
-            for done, work in self._awaited.copy().items():
-                _fail(done, work)
+            for call in self._unfinished.copy():
+                call.abandon()
             self.ended.set_result(None)
-
-
-def _fail(done: Future[Any], work: Coroutine[object, None, object]) -> None:
-    with contextlib.suppress(RuntimeError, ValueError):  # Its clean-up needs the loop, or another thread closes it.
-        work.close()
-    with contextlib.suppress(InvalidStateError):  # It has just completed.
-        done.set_exception(loop_has_ended())
