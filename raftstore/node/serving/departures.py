@@ -8,17 +8,20 @@ through those of a hand-over:
     a hand-over                         QUEUED -> HANDING_OVER -> OFFERED (-> KEEPING) -> OVER
     a stop                              QUEUED -> RELEASING -> STOPPED, or UNRELEASED and perhaps RELEASING again
 
-A departure that fails before its offer is OVER at once, and the session stays. Only a stop gives nothing back.
+A departure that fails before its offer is OVER at once, and the session stays. Its handle has ended if it got beyond
+QUEUED. A stop gives nothing back, so its departure is OVER only if the session leaves while that is still QUEUED.
 
 A session can have several departures, as when its client roams during a drain. It then allows only what all of them
 allow, so they take turns. The one exception is a stop, which begins beside an offer that the cluster cannot decide.
+A phase can only forbid. What it allows may be refused for another reason, as most things are on a stopping node.
 
-**Why there are never two owners.** Another node gets the session only through an operation that is proposed in
-PROPOSED, through the offer of OFFERED, or after this node's lease. Each way to those passes `begin`, which takes the
-session out of the owned set and counts it as being given up, so that no binding puts it back. It then passes the
-program's release and the last promise. Only `finish` ends that count. A proposal has a count of its own until it is
-decided, and an offer is finished only when this node's replica shows a later version. So neither a timer, nor a
-cancelled caller, nor a lost lease lets this node serve a session that another one may still get.
+**Why there are never two owners.** Another node gets the session only through an operation of this one, through an
+offer, or after this node's lease has expired or it has left (`raftstore/core/lease.py`). A departure reaches PROPOSED
+or OFFERED only through `begin`, which takes the session out of the owned set and counts it as being given up, so that
+no binding puts it back. It then passes the program's release and the last promise. Only `finish` ends that count. A
+proposal has a count of its own until it is decided, so it needs no departure if there is nothing to wait for. An offer
+is finished only when this node's replica shows a later version. So neither a timer, nor a cancelled caller, nor a lost
+lease lets this node serve a session that another one may still get.
 """
 
 import asyncio
@@ -55,13 +58,15 @@ class Phase(Enum):
     """How far a departure has come."""
 
     QUEUED = auto()  # It waits for its turn, or for the program to have room. The client notices nothing yet.
-    RELEASING = auto()  # The handle has ended. It waits for `on_release`, the last promise, and writes in flight.
+    # The handle has ended. It waits for `on_release`, the last value's write, the last promise, and writes in flight.
+    # A close need not wait for promises, and a stop waits for those of all sessions at its end.
+    RELEASING = auto()
     HANDING_OVER = auto()  # The same for another node, whose `take` is to store the last value.
     PROPOSED = auto()  # The operation that gives the session up waits for the cluster's decision.
     OFFERED = auto()  # Other nodes may take the session's current version at any moment.
     KEEPING = auto()  # They still may, but none has come in time, so this node proposes to keep the session.
     STOPPED = auto()  # The program has released it for good. Other nodes may ask for it until the stop has finished.
-    UNRELEASED = auto()  # The same, except that the release has failed, or its last value is not saved.
+    UNRELEASED = auto()  # The release has failed, or its last value is not saved. A hand-over repeats what is missing.
     OVER = auto()
 
 
@@ -73,9 +78,13 @@ class Act(Enum):
     WRITE = auto()  # propose a value or a TTL for a caller or a handle
     RENEW = auto()  # keep a lasting session from expiring, also after its handle has ended
     BEGIN = auto()  # let another departure begin
-    LEAVE = auto()  # announce that the node has left, which ends a session whose policy is "terminate"
+    # End the stop without waiting for this departure. The node then announces that it has left, unless a release of the
+    # stop is unfinished. That ends a session whose policy is "terminate", and so would void its hand-over.
+    LEAVE = auto()
 
 
+# No phase forbids proposing a `keep` or an end. Where a binding is allowed, only a low-level call proposes one, because
+# `attach` and a host's calls wait for SERVE.
 ALLOWS: dict[Phase, tuple[Act, ...]] = {
     Phase.QUEUED: (Act.SERVE, Act.BIND, Act.WRITE, Act.RENEW, Act.BEGIN, Act.LEAVE),
     Phase.RELEASING: (Act.BIND, Act.WRITE, Act.RENEW, Act.LEAVE),
@@ -120,7 +129,7 @@ class Departure:
     phase: Phase = Phase.QUEUED
     until_s: float | None = None  # when its caller stops waiting for the program, by the loop's clock
     waiting: tuple[asyncio.Future[None], ...] = ()  # the departures that wait for its next phase
-    handle: object = None  # the node's entry of the handle that it has ended, which has the last value
+    handle: object = None  # keeps the node's entry of the ended handle, with its last value and its renewals
     writes: tuple[Ticket, ...] = ()  # those that have advanced the session's version for it, or still may
     follows_any_write: bool = False  # Otherwise a caller has named the version, and only the release may advance it.
 
@@ -165,10 +174,7 @@ class Departures:
 
     # --- the question -------------------------------------------------------------------------------------------------
     def allows(self, session_id: str, act: Act) -> bool:
-        """Return whether this node may do that now.
-
-        An undecided proposal outlives its departure. It needs none at all if there is no program to wait for.
-        """
+        """Return whether this node may do that now. An undecided proposal forbids SERVE, even without a departure."""
         if act is Act.SERVE and self._runtime.core.owned.is_giving_up(session_id):
             return False
         return self.forbidding(session_id, act) is None
@@ -231,8 +237,9 @@ class Departures:
         """Forget the departure. If the session has stayed, and nothing else gives it up, the node acts for it again."""
         session_id, has_begun = departure.session_id, departure.phase is not Phase.QUEUED
         self.advance(departure, Phase.OVER)
-        line = self._by_session.pop(session_id)
-        if len(line) > 1:
-            self._by_session[session_id] = tuple(other for other in line if other is not departure)
+        if others := tuple(other for other in self._by_session[session_id] if other is not departure):
+            self._by_session[session_id] = others
+        else:
+            del self._by_session[session_id]
         if has_begun:
             self._runtime.core.replica.end_giving_up(session_id)

@@ -1,16 +1,19 @@
 """The table of a departure's phases, and what holds for a departure whatever its cause."""
 
 import asyncio
+import sys
 from contextlib import suppress
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 
-from raftstore import OutcomeUnknown, Reason, Rejected, SessionState, Unavailable
+from raftstore import OutcomeUnknown, Reason, Rejected, SessionHost, SessionState, Unavailable
 from raftstore.core.hand_over_messages import HandOverRequest
-from raftstore.node.serving.departures import ALLOWS, NEXT, Act, Cause, Phase
+from raftstore.local import LocalNode
+from raftstore.node.serving.departures import ALLOWS, NEXT, Act, Cause, Departures, Phase
 from raftstore.testing.waiting import until
 from tests.node.handles.rig import address, both_hosts, servers
+from tests.node.one_node import config_in
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 
@@ -32,6 +35,24 @@ def test_a_session_is_served_only_before_its_departure_or_after_it():
 def test_only_a_release_leads_to_a_proposal_or_an_offer():
     before = {phase for phase in Phase if {Phase.PROPOSED, Phase.OFFERED} & set(NEXT[phase])}
     assert before == {Phase.RELEASING, Phase.HANDING_OVER}
+
+
+def test_another_thread_sees_a_departure_while_its_neighbor_finishes():
+    departures = Departures(Mock())
+    close, neighbor = departures.queue("alice", Cause.CLOSE), departures.queue("alice", Cause.END)
+    departures.begin(close, "DETACHED")
+    seen, previous = set(), sys.gettrace()
+
+    def between_lines(*_):
+        seen.add(departures.forbidding("alice", Act.SERVE))
+        return between_lines
+
+    sys.settrace(between_lines)
+    try:
+        departures.finish(neighbor)
+    finally:
+        sys.settrace(previous)
+    assert seen == {close}
 
 
 def ask_and_watch(runtime, asker_id):
@@ -106,6 +127,30 @@ async def test_a_handle_whose_release_has_failed_is_not_renewed():
             await old.host.end("alice")
         await asyncio.sleep(2.5)
         assert expiry_of(old) == handle.session.expires_at_ms
+
+
+async def test_a_stop_renews_a_session_again_that_nobody_has_taken():
+    async def on_release(handle):
+        await asyncio.sleep(2.5 if handle.session_id == "slow" else 0)
+
+    async with servers(settings=SHORT_TTL, on_release=on_release) as (old, new, _):
+        handles = [await old.login(), await old.login("slow")]
+        await asyncio.sleep(1)
+        stopping = asyncio.create_task(old.node.stop())
+        await asyncio.sleep(0.3)  # The renewal falls due during the offer.
+        assert not any(handles)
+        old.node._call(lambda runtime: ask_and_watch(runtime, new.id))
+        await stopping
+        assert (await new.node.get("alice")).state is not SessionState.TERMINATED
+
+
+async def test_the_renewals_end_with_the_stop(tmp_path):
+    async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True, own_thread=False) as node:
+        host = SessionHost(node, on_release=lambda _: None, release_veto=False, keep_alive=True, ttl_ms=3_000)
+        handle = await host.login("alice", binding=address())
+    with patch.object(node._runtime.registry.writes, "renew") as renew:
+        await asyncio.sleep(3)
+    assert handle.reason == Reason.NODE_STOPPING and not renew.called
 
 
 async def slow_release(_):
