@@ -122,12 +122,14 @@ class HardenedSyncObj(Snapshots):
         peer.store_id = store_id
         peer.cluster_id = cluster_id
         self._SyncObj__onNodeConnected(peer)
+        self._count_seats()
         self._restart_probes(peer_id)
         self._continue_bootstrap(peer_id)
 
     def peer_disconnected(self, peer_id: str) -> None:
         """Handle a peer disconnect."""
         self._SyncObj__onNodeDisconnected(self.peers[peer_id])
+        self._count_seats()
         if peer_id not in self.peer_ids:
             del self.peers[peer_id]
         if self.leader_id == peer_id:

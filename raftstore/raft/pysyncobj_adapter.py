@@ -10,7 +10,7 @@ any version but the one whose source was reviewed. docs/internals/divergence.md 
 labels such as H4, and what raftstore does instead.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass
 from random import Random
 
@@ -134,6 +134,7 @@ class SyncObjAdapter(SyncObj, RaftState):  # type: ignore[misc]  # the library s
     journal: HardenedJournal
 
     _is_made = False  # whether the constructor of PySyncObj has returned
+    _SyncObj__connectedNodes: Container[RaftPeer | None] = ()  # until then
 
     def __init__(self, transport: Transport, timing_of: Callable[[ClusterMap | None], RaftTiming]) -> None:
         self.peers: dict[str, RaftPeer] = {}  # the other members, and every other node that is connected
@@ -173,6 +174,7 @@ class SyncObjAdapter(SyncObj, RaftState):  # type: ignore[misc]  # the library s
         self.learner_ids = {m.node_id for m in cluster_map.members if not m.votes} if cluster_map is not None else set()
         for peer_id in self.peer_ids:
             self.peers.setdefault(peer_id, RaftPeer(peer_id))
+        self._count_seats()
 
     @property
     def has_seat(self) -> bool:
@@ -189,9 +191,13 @@ class SyncObjAdapter(SyncObj, RaftState):  # type: ignore[misc]  # the library s
 
     def sees_majority(self) -> bool:
         """Whether this node is connected to a majority of the seats, counting its own seat if it has one."""
+        return self._sees_majority
+
+    def _count_seats(self) -> None:
+        """Call this after each change of the map or of a connection. Every read asks for the result."""
         others = (peer_id for peer_id in self.seats if peer_id != self.self_id)
         seen = sum(self.is_connected(peer_id) and self._is_seated(peer_id) for peer_id in others)
-        return seen + self.has_seat >= self.quorum
+        self._sees_majority = seen + self.has_seat >= self.quorum
 
     # --- the state of PySyncObj ------------------------------------------------------
     def is_connected(self, peer_id: str) -> bool:

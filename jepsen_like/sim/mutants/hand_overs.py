@@ -98,11 +98,7 @@ HAND_OVER_MUTANTS: dict[str, Defect] = {
     "value-lost-in-a-take": Defect(
         "A session loses its value when another node takes it.",
         "linearizable",
-        edit(
-            transitions._reconnect,
-            "value=record.value if value is None",
-            "value=record.value if not (value or is_move)",
-        ),
+        edit(transitions._reconnect, "if value is not None:", "if value is not None or is_move:"),
     ),
     "kicked-session-roams": Defect(
         "A reconnect takes a session whose handle has been told that it ends.",
