@@ -7,6 +7,8 @@ from functools import partial
 from typing import Any
 from weakref import ref
 
+from raftstore.system.bridge import settle
+
 _may_cancel_protected = ContextVar("raftstore_may_cancel_protected", default=False)
 
 
@@ -70,6 +72,27 @@ async def shielded[T](work: asyncio.Future[T]) -> T:
     `asyncio.shield` passes such an error to the loop's exception handler, even if the owner handles it. That would
     log a traceback for an expected failure, or stop a program that treats those as fatal.
     """
-    if not work.done():
-        await asyncio.wait((work,))
+    await wait_done(work)
     return work.result()
+
+
+async def wait_done(work: asyncio.Future[Any], within_s: float | None = None) -> None:
+    """Wait until `work` is done, without ever cancelling it. Raises TimeoutError if that takes longer than `within_s`.
+
+    Each release waits here, and `asyncio.wait` inside `asyncio.timeout` costs several times as much.
+    """
+    if work.done():
+        return
+    loop = work.get_loop()
+    woken: asyncio.Future[object] = loop.create_future()
+    wake = partial(settle, woken)
+    work.add_done_callback(wake)
+    timer = None if within_s is None else loop.call_later(within_s, wake, None)
+    try:
+        await woken
+    finally:
+        work.remove_done_callback(wake)
+        if timer is not None:
+            timer.cancel()
+    if not work.done():
+        raise TimeoutError

@@ -4,8 +4,6 @@ import asyncio
 import logging
 from collections import OrderedDict, deque
 from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager
-from functools import partial
 from typing import TYPE_CHECKING, cast
 
 from raftstore.errors import Rejected
@@ -18,7 +16,7 @@ from raftstore.node.requests import polling
 from raftstore.node.workers.deadline import Deadline
 from raftstore.protocol.worker_wire import Message, encoded
 from raftstore.system.backlog import run_in_slices
-from raftstore.system.moving_timeout import moving_timeout
+from raftstore.system.bridge import settle
 from raftstore.system.wording import counted
 from raftstore.types import Reason, Session
 
@@ -39,6 +37,8 @@ class ReleaseFailedError(Exception):
 class RemoteHandle(BaseHandle):
     """The node's copy of a handle that a worker has."""
 
+    timer: asyncio.Handle  # ends the wait for `answer`
+
     def __init__(self, worker: RemoteWorker, number: int, session: Session) -> None:
         super().__init__(session, worker.registry.runtime.owned.owns, worker.registry.writes)
         self.worker = worker
@@ -50,7 +50,7 @@ class RemoteHandle(BaseHandle):
         self.is_asked = False  # whether a `release` event is unanswered
         self.last_value_sent: bytes | None = None  # that of a `released` which has been read, and may still be queued
         self.is_released = False
-        self.answer: asyncio.Future[str | None] | None = None  # gets None for a release, or the worker's problem
+        self.answer: asyncio.Future[Exception | None] | None = None  # gets None for a release, or why there was none
 
     def _end(self, reason: str) -> None:
         is_news = self.reason is None
@@ -224,12 +224,13 @@ class RemoteWorker(HandleHolder):
         self._is_blocked = is_blocked
         self.release_window.look_soon()
 
-    def _timeout_for(self, handle: RemoteHandle) -> AbstractAsyncContextManager[object]:
+    def _check_answer(self, handle: RemoteHandle, admitted_ns: int | None) -> None:
         """A release that has waited for room counts from the worker's last answer, and any other from its request."""
-        if handle.session_id not in self.release_window:
-            return asyncio.timeout(dispatch.RELEASE_MAX_S + WORKER_ANSWER_MAX_S)
-        self._newest_awaited = self._last_number
-        return moving_timeout(partial(self._left_to_answer_s, self._runtime.clock.now_ns()))
+        loop = asyncio.get_running_loop()
+        if admitted_ns is not None and (left_s := self._left_to_answer_s(admitted_ns)) > 0:
+            handle.timer = loop.call_later(max(left_s, polling.POLL_S), self._check_answer, handle, admitted_ns)
+        else:  # After a pause of the node, the answer may be waiting in the socket.
+            handle.timer = loop.call_soon(_answer, handle, TimeoutError())
 
     def _left_to_answer_s(self, asked_ns: int) -> float:
         """Only the worker sees whether its callbacks make progress, so a stop waits for it until its own limit."""
@@ -253,21 +254,25 @@ class RemoteWorker(HandleHolder):
         """
         if self._losses:  # Its deadline has passed, and it gets no other until `lose` has finished.
             self._take_away(handle)
-        if not handle.is_released:
-            self._ask_once(handle)
-            handle.answer = asyncio.get_running_loop().create_future()
-            try:
-                async with self._timeout_for(handle):
-                    problem = await handle.answer
-            except TimeoutError:
-                # An answer in the same step counts.
-                if handle.is_released:
-                    return
-                if handle.answer.cancelled():
-                    raise
-                problem = handle.answer.result()
-            if problem is not None and not handle.is_released:
-                raise ReleaseFailedError(problem)
+        if handle.is_released:
+            return
+        self._ask_once(handle)
+        admitted_ns = None
+        if handle.session_id in self.release_window:
+            admitted_ns = self._runtime.clock.now_ns()
+            self._newest_awaited = self._last_number
+        loop = asyncio.get_running_loop()
+        handle.answer = loop.create_future()
+        within_s = dispatch.RELEASE_MAX_S + WORKER_ANSWER_MAX_S
+        handle.timer = loop.call_later(within_s, self._check_answer, handle, admitted_ns)
+        try:
+            problem = await handle.answer
+        finally:
+            handle.timer.cancel()
+            handle.answer = None
+            del handle.timer  # Its context refers to the departure, and so to the handle.
+        if problem is not None and not handle.is_released:  # A confirmation in the same step counts.
+            raise problem
 
     def note_last_value(self, number: int, value: bytes) -> None:
         """Take the value of a `released` as soon as its line is read.
@@ -314,7 +319,7 @@ class RemoteWorker(HandleHolder):
         handle.is_asked = False
         if handle.answer is None or handle.answer.done():  # No call is waiting that would report it.
             self._runtime.releaser.note_problem(handle.session_id, ReleaseFailedError(problem))
-        _answer(handle, problem)
+        _answer(handle, ReleaseFailedError(problem))
 
     def _end_here(self, entry: HandleEntry) -> None:
         """End the node's copy of a handle."""
@@ -402,9 +407,9 @@ def _log_forgotten(number: int) -> None:
     log.warning("a worker's last value was not saved, because the node has forgotten its handle %d", number)
 
 
-def _answer(handle: RemoteHandle, problem: str | None) -> None:
-    if handle.answer is not None and not handle.answer.done():
-        handle.answer.set_result(problem)
+def _answer(handle: RemoteHandle, problem: Exception | None) -> None:
+    if handle.answer is not None:
+        settle(handle.answer, problem)
 
 
 def shown(session: Session) -> Message:
