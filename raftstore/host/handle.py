@@ -16,13 +16,16 @@ from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Protocol, Self
+from typing import TYPE_CHECKING, Protocol, Self
 
 from raftstore.errors import Unavailable
 from raftstore.protocol.plain import plain
 from raftstore.system.bridge import settle
 from raftstore.system.unique import Unique
 from raftstore.types import Binding, Session
+
+if TYPE_CHECKING:
+    from raftstore.host.worker.held import Remote
 
 REPLACED = "REPLACED"  # the end reason when the session was bound again on the same node
 DETACHED = "DETACHED"  # the end reason when the program closed the handle
@@ -62,6 +65,7 @@ class BaseHandle(Unique):
     _is_logout_called = False  # whether `logout` was called while the handle was live
     _is_paced = False  # whether it has ended for another node's `end`, which waits for room as a move does
     _release_call: Future[object] | None = None  # the last call of its `on_release`, for callbacks.py
+    _remote: Remote  # set only in a worker
 
     def __init__(self, session: Session, owns: Owns, writes: Writes) -> None:
         assert session.binding is not None

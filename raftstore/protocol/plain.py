@@ -21,9 +21,9 @@ def plain[T](value: T) -> T:
     Any other value is returned as it is, so that its field can refuse it.
     """
     kind = type(value)
-    if kind in _BUILT_IN:
+    if kind in _BUILT_IN or (kind is Binding and _BUILT_IN.issuperset(map(type, cast("Binding", value)))):
         return value
-    if kind is Binding or kind is tuple or kind is list or issubclass(kind, Binding):
+    if kind is tuple or kind is list or issubclass(kind, Binding):
         return cast(T, _with_plain_parts(value))
     return cast(T, _built_in(value))
 

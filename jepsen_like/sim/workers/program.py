@@ -238,7 +238,7 @@ class WorkerProgram(Server):
         return process if received_at >= since else None
 
     def _opened(self, watched: Watched) -> dict[str, Any]:
-        remote = self._worker._held.remotes[watched.handle]
+        remote = watched.handle._remote
         is_orphan = remote.link is not self._worker._link
         if is_orphan:
             watched.connection = None

@@ -107,6 +107,9 @@ class WaitingCalls:
     def __len__(self) -> int:
         return len(self._binds) + len(self._reads) + len(self._ends) + len(self._pages)
 
+    def __bool__(self) -> bool:
+        return any(self._lines.values())
+
     def _line_of(self, op: str) -> OrderedDict[Call, int]:
         return self._lines.get(op, self._binds)
 

@@ -14,9 +14,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass
-from enum import Enum, auto
+from enum import StrEnum, auto
 from functools import partial
-from weakref import WeakKeyDictionary
 
 from raftstore.client.reading import session_from
 from raftstore.host.handle import DETACHED, BaseHandle, MakeHandle, Writes
@@ -35,7 +34,7 @@ TTL_EXPIRED = "TTL_EXPIRED"
 Deliver = Callable[[BaseHandle | None], object]  # receives the handle, or None if it ended before the program saw it
 
 
-class State(Enum):
+class State(StrEnum):
     """Where a handle is in its life at the worker."""
 
     WAITING = auto()  # for a deadline, or for the release of the previous handle
@@ -108,7 +107,6 @@ class HeldHandles:
         self._writes = writes
         self._bridge = bridge
         self._application = application
-        self.remotes: WeakKeyDictionary[BaseHandle, Remote] = WeakKeyDictionary()  # Any thread may look one up.
         self._by_number: dict[tuple[NodeLink, int], Held] = {}
         # One index for each state that an event must find quickly.
         self._waiting: dict[Held, Deliver] = {}
@@ -154,9 +152,8 @@ class HeldHandles:
     def open(self, link: NodeLink, message: Message, deliver: Deliver, vetoed: Held | None = None) -> None:
         """Create the handle that a message describes, and deliver it as soon as the program may serve it."""
         handle = self._make_handle(session_from(message["session"]), link.holds, self._writes)
-        held = Held(handle, Remote(link, message["handle"]), vetoed)
-        self.remotes[handle] = held.remote
-        self._by_number[link, held.number] = held
+        remote = handle._remote = Remote(link, message["handle"])
+        held = self._by_number[link, remote.number] = Held(handle, remote, vetoed)
         self._waiting[held] = deliver
         if self._is_stopping:
             self.end(held, WORKER_STOPPING)
@@ -193,8 +190,7 @@ class HeldHandles:
         """Close a handle that the program does not want, in the background."""
         if handle:
             handle._end(DETACHED)
-            remote = self.remotes[handle]
-            remote.link.request({"op": "close", "handle": remote.number}, lambda _: None)
+            handle._remote.link.request({"op": "close", "handle": handle._remote.number}, lambda _: None)
 
     # --- connection events -----------------------------------------------------------------------------------------
     def ended(self, link: NodeLink, number: int, reason: str, *, is_paced: bool) -> None:
