@@ -194,7 +194,7 @@ class LoopCall[T]:
     # --- in any thread
     def abandon(self) -> None:
         """Close the coroutine and fail the call, because the loop has ended."""
-        for coroutine in filter(None, (self._work, self._task and self._task.get_coro())):
+        for coroutine in filter(None, (self._work, None if self._task is None else self._task.get_coro())):
             with contextlib.suppress(RuntimeError, ValueError):  # Its clean-up needs the loop, or it is being closed.
                 coroutine.close()
         self._finish(None, loop_has_ended())
