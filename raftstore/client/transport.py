@@ -10,7 +10,7 @@ import re
 import ssl
 import time
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 
 import aiohttp
 from yarl import URL
@@ -112,9 +112,16 @@ class HttpTransport:
         status, raw = await self._exchange(method, path, body, query, headers)
         return self.successful(status, self._checked(status, raw))
 
-    async def page(self, path: str, query: Query) -> CheckedAnswer:
-        """Like `json` for a long list, whose items the caller validates. They are plain dicts, which is faster."""
-        status, raw = await self._exchange("GET", path, None, query)
+    async def sessions(
+        self,
+        method: str,
+        path: str,
+        body: dict[str, object] | None = None,
+        query: Query | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> CheckedAnswer:
+        """Like `json`, for a response with sessions. They stay plain dicts, because `session_from` validates them."""
+        status, raw = await self._exchange(method, path, body, query, headers)
         return self.successful(status, self._checked(status, raw, is_deep=status != 200))
 
     async def call(
@@ -147,19 +154,18 @@ class HttpTransport:
         payload = None if body is None else payload_of(body)
         await self._resolver.prepare()
         until_s = time.monotonic() + total_s
-        async with self._turn(total_s) as left_s:
+        left_s = await self._take_turn(total_s)
+        try:
             timeout = aiohttp.ClientTimeout(total=left_s, sock_connect=min(CONNECT_TIMEOUT_S, left_s))
-            try:
-                async with self._session_for_http().request(
-                    method, url, data=payload, headers=headers, timeout=timeout, allow_redirects=False
-                ) as response:
-                    raw = await response.content.read(ANSWER_BYTES_MAX)
-                    while not response.content.at_eof() and len(raw) < ANSWER_BYTES_MAX:
-                        raw += await response.content.read(ANSWER_BYTES_MAX - len(raw))
-                    return response.status, raw
-            except (aiohttp.ClientError, TimeoutError, OSError) as problem:
-                left_s = until_s - time.monotonic()
-                raise await self._failure(problem, left_s, changes=method == "POST") from None
+            async with self._session_for_http().request(
+                method, url, data=payload, headers=headers, timeout=timeout, allow_redirects=False
+            ) as response:
+                return response.status, await _start_of(response.content)
+        except (aiohttp.ClientError, TimeoutError, OSError) as problem:
+            left_s = until_s - time.monotonic()
+            raise await self._failure(problem, left_s, changes=method == "POST") from None
+        finally:
+            self._turns.release()
 
     def _checked(self, status: int, raw: bytes, *, is_deep: bool = True) -> CheckedAnswer:
         try:
@@ -167,9 +173,8 @@ class HttpTransport:
         except ValueError, RecursionError:
             raise RequestFailed(self._endpoint, status, "the response is not a JSON object") from None
 
-    @asynccontextmanager
-    async def _turn(self, total_s: float) -> AsyncIterator[float]:
-        """Wait until fewer than CALLS_AT_ONCE_MAX calls are in progress. Yields the seconds left for this call.
+    async def _take_turn(self, total_s: float) -> float:
+        """Wait until fewer than CALLS_AT_ONCE_MAX calls are in progress. Returns the seconds left for this call.
 
         Raises Unreachable if no time is left. aiohttp's connector could limit the connections too, but it is not fair:
         a caller that calls again immediately would starve the others.
@@ -177,15 +182,12 @@ class HttpTransport:
         loop = asyncio.get_running_loop()
         until = loop.time() + total_s
         try:
-            async with asyncio.timeout(total_s):
+            async with asyncio.timeout(total_s) if self._turns.locked() else nullcontext():
                 await self._turns.acquire()
         except TimeoutError:
             detail = f"{CALLS_AT_ONCE_MAX} other calls were in progress for {total_s:g} s (CALLS_AT_ONCE_MAX)"
             raise Unreachable(self._endpoint, detail) from None
-        try:
-            yield max(until - loop.time(), 0.001)
-        finally:
-            self._turns.release()
+        return max(until - loop.time(), 0.001)
 
     def _session_for_http(self) -> aiohttp.ClientSession:
         if self._http is None:
@@ -196,13 +198,18 @@ class HttpTransport:
                 connector = NodeConnector(
                     self._endpoint, self._node_id, self._tls, self._revoked, self._resolver, self._local
                 )
-            self._http = aiohttp.ClientSession(connector=connector, auto_decompress=False)
+            self._http = aiohttp.ClientSession(
+                connector=connector,
+                auto_decompress=False,
+                cookie_jar=aiohttp.DummyCookieJar(),
+                skip_auto_headers=("Accept", "Accept-Encoding", "User-Agent"),  # A node reads none of them.
+            )
         return self._http
 
     def _url(self, path: str, query: Query | None = None) -> URL:
         url = URL(self._base + path, encoded=True)  # yarl must not touch "/" and ".." in ids, which are already quoted
         given = {key: query_parameter(key, value) for key, value in (query or {}).items() if value is not None}
-        return url.update_query(given)
+        return url.with_query(given) if given else url
 
     async def _failure(self, problem: Exception, left_s: float, *, changes: bool = False) -> Exception:
         """Return our error for a failed request. A node hangs up without a word on a certificate that is revoked."""
@@ -272,8 +279,23 @@ class HttpTransport:
                 return NoAnswer(self._endpoint, detail, may_have_happened=changes)
 
 
+async def _start_of(body: aiohttp.StreamReader) -> bytes:
+    """Read a body, but no more than ANSWER_BYTES_MAX."""
+    pieces = []
+    left = ANSWER_BYTES_MAX
+    while left and not body.at_eof():
+        pieces.append(await body.read(left))
+        left -= len(pieces[-1])
+    return b"".join(pieces)
+
+
 def _checked_object(raw: bytes, who: str, is_deep: bool) -> CheckedAnswer:
-    value = json.loads(raw, object_hook=(lambda fields: CheckedAnswer(fields, who)) if is_deep else None)
+    if is_deep:
+        value = json.loads(raw, object_hook=lambda fields: CheckedAnswer(fields, who))
+    else:
+        import orjson  # Commands that handle no session start faster without it.
+
+        value = orjson.loads(raw)
     if not isinstance(value, dict):
         raise ValueError("not an object")
     return CheckedAnswer(value, who)

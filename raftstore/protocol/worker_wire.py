@@ -3,7 +3,8 @@
 import asyncio
 import json
 from abc import ABC, abstractmethod
-from base64 import b64decode, b64encode
+from base64 import b64decode
+from binascii import b2a_base64
 from collections import defaultdict
 from typing import Any, cast
 
@@ -184,7 +185,7 @@ def salvaged(line: bytes) -> Message | None:
 
 def encoded(value: bytes | None) -> str | None:
     """Encode bytes for a message."""
-    return None if value is None else b64encode(value).decode()
+    return None if value is None else b2a_base64(value, newline=False).decode()
 
 
 def decoded(message: Message, field: str) -> bytes | None:

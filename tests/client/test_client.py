@@ -373,7 +373,10 @@ async def test_a_listing_with_a_malformed_session_is_rejected(tmp_path: Path, se
     path = tmp_path / "other.sock"
     async with await asyncio.start_unix_server(serve, str(path)), Client(f"unix:{path}") as client:
         with pytest.raises(RequestFailed, match="contains no sessions"):
-            await client.list_sessions()
+            await client.list_placed()
+        if b'preferred_owner": 7' not in body:  # `list_sessions` does not read that field.
+            with pytest.raises(RequestFailed, match="contains no sessions"):
+                await client.list_sessions()
 
 
 @pytest.mark.parametrize("last_binding", [None, BINDING, BINDING._replace(proto="tcp")])

@@ -11,7 +11,7 @@ import logging
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TypedDict
 
-from aiohttp import web
+from aiohttp import hdrs, web
 
 from raftstore.errors import ChangeUnknown, InvalidArgument, OutcomeUnknown, Rejected, Unavailable
 from raftstore.node.http.bodies import ErrorAnswer, ForbiddenAnswer, InvalidAnswer, UnknownAnswer
@@ -32,8 +32,12 @@ class _AboutSession(TypedDict):
 
 def answer(body: Mapping[str, object], status: int = 200) -> web.Response:
     """Return a response with a JSON object on a single line."""
-    text = json.dumps(body, separators=(",", ":")) + "\n"
-    return web.Response(text=text, status=status, content_type="application/json")
+    return encoded_answer(json.dumps(body, separators=(",", ":")).encode() + b"\n", status)
+
+
+def encoded_answer(line: bytes, status: int = 200) -> web.Response:
+    """Like `answer`, for an object that is already encoded."""
+    return web.Response(body=line, status=status, headers={hdrs.CONTENT_TYPE: "application/json; charset=utf-8"})
 
 
 def with_preference(body: _AboutSession, preferred_owner: str | None) -> dict[str, object]:

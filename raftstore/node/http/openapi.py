@@ -44,6 +44,9 @@ Unknown and duplicate arguments are refused. Later releases may add keys and rea
 that you do not know. Fields that end in `_ms` are in milliseconds. Every `GET` route except the streams also supports
 `HEAD`. A request that is not valid HTTP, or has a line longer than 8,190 bytes, gets a plain-text 400 response.
 
+With the header `Prefer: return=minimal`, a successful read, listing or operation is faster, because its sessions have
+no `preferred_owner` or `owner_address`.
+
 Percent-encode session ids. A Base64 key needs `%2F` for each `/`, and in a query also `%2B` for each `+`. Paths have no
 trailing slash.
 

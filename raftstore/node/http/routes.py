@@ -11,6 +11,7 @@ optional field could believe that the node had honored it. `values.py` validates
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import nullcontext
 from functools import partial
 from types import MappingProxyType
 from typing import NamedTuple, NoReturn
@@ -86,10 +87,12 @@ class ApiRoute(NamedTuple):
     def on(self, node_id: str) -> web.RouteDef:
         """Return the aiohttp route definition for this node's API."""
 
+        places = {name: self.path.split("/").index(f"{{{name}}}") for name in self.in_path}
+
         async def handle(request: web.Request) -> web.StreamResponse:
             check_role(request, node_id, self.role)
             arguments = await _read_arguments(request, self.takes)
-            return await self.handler(request, **_read_path(request, self.path, self.in_path), **arguments)
+            return await self.handler(request, **_read_path(request, places, self.in_path), **arguments)
 
         # aiohttp's default pattern excludes braces, but a session id may contain them. This one also matches an empty
         # id, so that the response can explain the mistake.
@@ -155,10 +158,10 @@ async def _read_arguments(request: web.Request, fields: Arguments) -> dict[str, 
     return read_object(_object(list(request.query.items())), fields)
 
 
-def _read_path(request: web.Request, path: str, fields: Arguments) -> dict[str, object]:
-    """Return the arguments in the request path, at the positions where `path` has their names in braces."""
-    sent = dict(zip(path.split("/"), request.rel_url.raw_path.split("/"), strict=False))
-    return {name: field.kind.read(name, sent[f"{{{name}}}"]) for name, field in fields.items()}
+def _read_path(request: web.Request, places: Mapping[str, int], fields: Arguments) -> dict[str, object]:
+    """Return the arguments in the request path. `places` says how many slashes come before each."""
+    sent = request.rel_url.raw_path.split("/")
+    return {name: field.kind.read(name, sent[places[name]]) for name, field in fields.items()}
 
 
 async def _read_body(request: web.Request) -> object:
@@ -169,7 +172,7 @@ async def _read_body(request: web.Request) -> object:
     if (request.content_length or 0) > request.client_max_size:
         raise web.HTTPRequestEntityTooLarge(request.client_max_size)
     try:
-        async with asyncio.timeout(BODY_TIMEOUT_S):
+        async with nullcontext() if request.content.is_eof() else asyncio.timeout(BODY_TIMEOUT_S):
             raw = await request.read()
     except TimeoutError:
         raise web.HTTPRequestTimeout from None
@@ -200,7 +203,7 @@ def read_object(data: object, fields: Arguments, place: str = "") -> dict[str, o
 
 def _parse(raw: bytes) -> object:
     try:
-        return json.loads(raw.decode(), object_pairs_hook=_object, parse_constant=_constant)
+        return _DECODER.decode(raw.decode())
     except InvalidArgument:
         raise  # it is a ValueError too, but not one that the next clause is meant for
     except (ValueError, RecursionError) as problem:  # also for invalid UTF-8, or a number with too many digits
@@ -218,6 +221,9 @@ def _object(pairs: list[tuple[str, object]]) -> dict[str, object]:
 
 def _constant(name: str) -> NoReturn:
     raise InvalidArgument("body", f"contains {name}, which is not JSON")
+
+
+_DECODER = json.JSONDecoder(object_pairs_hook=_object, parse_constant=_constant)
 
 
 def _shown(name: str) -> str:

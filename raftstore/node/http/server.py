@@ -22,7 +22,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Self
 
 from aiohttp import web
@@ -127,6 +127,7 @@ class AdminServer:
         self._checked: object = None  # what open connections were last checked against
         self._timer: asyncio.TimerHandle | None = None
         self._metrics = ApiMetrics(node.status)
+        self._requests_counter = cache(self._metrics.requests.labels)  # There are few routes and status codes.
         self._stranger_notices = Notices(log)
         user_of = self._identify
         self._slots = ConnectionSlots(
@@ -302,7 +303,7 @@ class AdminServer:
             response.force_close()
         resource = request.match_info.route.resource
         route = "none" if resource is None else resource.canonical
-        self._metrics.requests.labels(route, str(response.status)).inc()
+        self._requests_counter(route, str(response.status)).inc()
         self._metrics.seconds.observe((time.monotonic_ns() - begun_ns) / 1e9)
         return response
 

@@ -4,9 +4,9 @@ Each method of `SessionOps` automatically becomes a route. Its arguments come fr
 defaults and the description of the operation come from the method in `raftstore/session_ops.py`.
 """
 
-from base64 import b64encode
+from binascii import b2a_base64
 from collections import Counter
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import nullcontext
 from inspect import Parameter, getdoc, signature
 from itertools import batched
@@ -17,7 +17,7 @@ from aiohttp import web
 
 from raftstore.errors import InvalidArgument, Rejected, Unavailable
 from raftstore.node.http import bodies, values
-from raftstore.node.http.answers import answer, rejected, with_preference
+from raftstore.node.http.answers import answer, encoded_answer, rejected, with_preference
 from raftstore.node.http.roles import asked, caller_of, cancelled_with_caller, check_role, may_see_values
 from raftstore.node.http.routes import (
     REJECTED,
@@ -53,6 +53,8 @@ if TYPE_CHECKING:
 TIMEOUT_MS_MAX = 600_000
 LISTINGS_PER_CLIENT_MAX = 8  # concurrent page requests per client; further ones are refused with OVERLOADED
 WRITTEN_AT_ONCE = 100  # how many sessions of a page are serialized before yielding to the event loop
+
+Show = Callable[[Session, bool], SessionJson]  # The flag says whether the caller may see the value.
 
 _ONE = "/v1/sessions/{session_id}"
 _SESSION_ID = {"session_id": Argument(values.SESSION_ID_PART, "The id, percent-encoded.", True, example="alice")}
@@ -184,21 +186,27 @@ class SessionHandlers(Handlers):
             raise Unavailable(Reason.OVERLOADED, problem)
         self._listings[client] += 1
         try:
-            return await self._page(limit, may_see_values(request, self._node.node_id), **options)
+            return await self._page(
+                limit, self._showing(request), may_see_values(request, self._node.node_id), **options
+            )
         finally:
             self._listings -= Counter([client])
 
-    async def _page(self, limit: int, shows_values: bool, **options: Unpack[_Selection]) -> web.Response:
+    async def _page(
+        self,
+        limit: int,
+        show: Show,
+        shows_values: bool,
+        **options: Unpack[_Selection],
+    ) -> web.Response:
         """Serialize the page in slices, because doing it in one go would block the node's event loop."""
         found = await self._node.list_sessions(limit=limit, **options)
         written: list[bytes] = []
         for some in batched(found, WRITTEN_AT_ONCE, strict=False):
             await self._turns.next()
-            for session in some:
-                written.append(orjson.dumps(self._shown(session, shows_values)))
+            written.append(orjson.dumps([show(session, shows_values) for session in some])[1:-1])
         following = orjson.dumps(found[-1].session_id if len(found) >= limit else None)
-        body = b'{"sessions":[%b],"next":%b}\n' % (b",".join(written), following)
-        return web.Response(body=body, content_type="application/json", charset="utf-8")
+        return encoded_answer(b'{"sessions":[%b],"next":%b}\n' % (b",".join(written), following))
 
     @route(
         "getSession",
@@ -356,22 +364,32 @@ class SessionHandlers(Handlers):
     ) -> web.Response:
         """Wait for the result, and return as much of it as this caller may see."""
         shows_value = may_see_values(request, self._node.node_id)
+        show = self._showing(request)
         try:
             session = await work
         except Rejected as outcome:
             outcome.preferred_owner = session_id and self._node.preferred_owner(session_id)
             return rejected(outcome, outcome.session and self._shown(outcome.session, shows_value))
-        return answer({"session": self._shown(session, shows_value)})
+        return encoded_answer(b'{"session":%b}\n' % orjson.dumps(show(session, shows_value)))
+
+    def _showing(self, request: web.Request) -> Show:
+        """Return how to show sessions. A caller can do without the preferred owner, which is slow to compute."""
+        return _bare if request.headers.get("Prefer") == "return=minimal" else self._shown
 
     def _shown(self, session: Session, shows_value: bool) -> SessionJson:
         """Return the session as JSON, with its preferred owner and, if known, its owner's address."""
-        shown = session.as_dict()
+        shown = _bare(session, shows_value)
         shown["preferred_owner"] = self._node.preferred_owner(session.session_id)
         if address := self._node.public_address(session.owner):
             shown["owner_address"] = address
-        if shows_value and session.value is not None:
-            shown["value"] = b64encode(session.value).decode()
         return shown
+
+
+def _bare(session: Session, shows_value: bool) -> SessionJson:
+    shown = session.as_dict()
+    if shows_value and (value := session.value) is not None:
+        shown["value"] = b2a_base64(value, newline=False).decode()
+    return shown
 
 
 def _route_of(name: str, op: ops.Operation) -> ApiRoute:

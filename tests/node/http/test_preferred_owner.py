@@ -80,6 +80,18 @@ async def test_each_session_in_a_list_has_its_own_preferred_owner(tmp_path: Path
         assert {s["preferred_owner"] for s in listed} == {"vpn-1", "vpn-2", "vpn-3"}
 
 
+async def test_the_client_asks_for_no_preferred_owner_that_it_would_drop(tmp_path: Path) -> None:
+    node = FakeNode("vpn-1")
+    asked: list[str] = []
+    node.preferred_owner = asked.append  # type: ignore[assignment]
+    async with serving(tmp_path, node), Client(f"unix:{node.config.node('vpn-1').api.path}") as client:
+        session = await client.create("alice", value=b"v")
+        assert [await client.get("alice")] == await client.list_sessions() == [session]
+        assert not asked
+        await client.look("alice")
+        assert asked == ["alice"]
+
+
 async def test_a_rejection_says_where_to_go(tmp_path: Path) -> None:
     """The preferred owner is inside the session if the response has one, and at the top level otherwise."""
     node = FakeNode("vpn-1")
