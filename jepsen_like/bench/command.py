@@ -31,7 +31,8 @@ from raftstore.system.time_options import Duration
 CONCURRENCY = (1, 64, 256)
 CALLERS_MAX = 4_096
 CLIENTS_MAX = 500_000
-FULL = {"rounds": 3, "seconds": 2.0, "warm_up_seconds": 1.0, "working_set": 100_000}
+# With hundreds of callers, the start and the end of a shorter measurement lower its rate.
+FULL = {"rounds": 3, "seconds": 6.0, "warm_up_seconds": 1.0, "working_set": 100_000}
 QUICK = {"rounds": 1, "seconds": 0.4, "warm_up_seconds": 0.2, "working_set": 0}
 TABLE_WIDTH = 210
 ALL = "all"
@@ -114,7 +115,7 @@ def _installations(_context: click.Context, _option: click.Parameter, given: tup
     callback=_numbers_up_to(CALLERS_MAX),
     help="Callers per node.",
 )
-@click.option("--seconds", type=Duration("s", 0.05, 600), help="How long each measurement lasts. [2; quick: 0.4]")
+@click.option("--seconds", type=Duration("s", 0.05, 600), help="How long each measurement lasts. [6; quick: 0.4]")
 @click.option("--rounds", "round_count", type=click.IntRange(1, 100), help="Rounds per system. [3; quick: 1]")
 @click.option(
     "--parts",
