@@ -87,11 +87,27 @@ async def test_a_callback_can_use_its_loops_executor_during_the_exit(outcome_of)
 
 
 @both_hosts
+@pytest.mark.parametrize("call", ["pool.submit(last).result()", "asyncio.run(asyncio.to_thread(last))"])
+async def test_a_callback_can_use_the_programs_executors_during_the_exit(outcome_of, call):
+    """Handlers of other libraries make no difference."""
+    program = f"""
+        pool, last = ThreadPoolExecutor(1), lambda: b"last"
+        pool.submit(int).result()
+        start(lambda handle: {call})
+        tempfile.TemporaryDirectory().cleanup()
+        atexit.register(print, "once")
+    """
+    assert await outcome_of(program) == (["once"], b"last")
+
+
+@both_hosts
 async def test_the_exit_explains_a_value_that_the_programs_executor_has_lost(outcome_of):
+    """Python shuts the executor down before it waits for the thread."""
     program = """
         sys.stderr = sys.stdout
         pool = ThreadPoolExecutor(1)
         start(lambda handle: pool.submit(lambda: b"last").result())
+        threading.Thread(target=threading.main_thread().join).start()
     """
     lines, value = await outcome_of(program)
     assert value == b"first"
