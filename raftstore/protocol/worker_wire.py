@@ -3,8 +3,7 @@
 import asyncio
 import json
 from abc import ABC, abstractmethod
-from base64 import b64decode
-from binascii import b2a_base64
+from binascii import a2b_base64, b2a_base64
 from collections import defaultdict
 from typing import Any, cast
 
@@ -192,6 +191,6 @@ def decoded(message: Message, field: str) -> bytes | None:
     """Return the bytes in a field, or None if it is absent or null. Raises InvalidArgument."""
     text = message.get(field)
     try:
-        return None if text is None else b64decode(text, validate=True)
+        return None if text is None else a2b_base64(text, strict_mode=True)
     except TypeError, ValueError:
         raise InvalidArgument(field, "must be a Base64 string: standard, padded, and on one line") from None
