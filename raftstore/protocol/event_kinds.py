@@ -123,7 +123,7 @@ OTHER_KINDS: Mapping[str, Severity] = {
     # A shutdown with `--drain` could not move all sessions. The rest wait for `raftstore failover`, which works
     # immediately after a graceful shutdown.
     "DRAIN_INCOMPLETE": Severity.TICKET,
-    # A binding was committed after its caller had given up. The node does not act for it and detaches it. If there are
+    # A binding was committed after its call had timed out. The node does not act for it and detaches it. If there are
     # many, the cluster is too slow for its deadlines.
     "LATE_COMMIT": Severity.TICKET,
     # The event loop was blocked for longer than `loop_stall_max_ms`. The node stopped acting for its sessions. Look for

@@ -100,6 +100,7 @@ async def test_a_caller_that_left_before_it_received_the_answer_owns_nothing(tmp
         runtime.caller_left(ticket)
         assert not node.owns("s")
         await until(lambda: runtime.machine.sessions["s"].state == SessionState.RECOVERING)
+        assert not {"fenced_sessions", "event:LATE_COMMIT"} & runtime.counters.keys()  # Each would raise an alert.
 
 
 async def test_a_caller_that_attaches_again_after_a_cancelled_call_learns_that_the_session_is_lost(

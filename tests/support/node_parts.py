@@ -59,7 +59,7 @@ class News:
     def assigned(self, record: SessionRecord) -> None:
         self.assigned_log.append(record.session_id)
 
-    def committed_late(self, seq: int, record: SessionRecord) -> None:
+    def committed_late(self, seq: int, record: SessionRecord, has_timed_out: bool) -> None:
         self.late_log.append(record)
 
     def audited(self, index: int, first_number: int, events: list[Any], head: bytes) -> None:

@@ -331,7 +331,7 @@ class VirtualNode:
     def assigned(self, record: SessionRecord) -> None:
         self.assigned_log.append(record.session_id)
 
-    def committed_late(self, seq: int, record: SessionRecord) -> None:
+    def committed_late(self, seq: int, record: SessionRecord, has_timed_out: bool) -> None:
         self.late_log.append(record.session_id)
         self.cor.replica.detach(record)
 

@@ -29,8 +29,8 @@ from raftstore.system.clock import Clock
 from raftstore.system.wording import counted
 from raftstore.types import Reason
 
-# Any other loss is a requested move, end or stop, or a node failure, which is logged separately.
-_UNWANTED_LOSSES = ("LEASE_LAPSED", "LOOP_STALLED", "SNAPSHOT_INSTALLED", "OWNER_CHANGED", LATE_COMMIT)
+# Any other loss is a requested move, end or stop, or a node failure or a late commit, which has its own event.
+_UNWANTED_LOSSES = ("LEASE_LAPSED", "LOOP_STALLED", "SNAPSHOT_INSTALLED", "OWNER_CHANGED")
 _LOSSES_IN_CROWDS = ("DRAIN", "WORKER_LOST")
 _EVERYDAY_LOSSES = ("MIGRATION", "DETACHED", "LOGOUT", "NEW_LOGIN", "REPLACED")  # The audit trail has each of them.
 
@@ -152,10 +152,13 @@ class ServingNode(Admission):
         elif record.state != ATTACHED or self.owned.owns(record.session_id, record.epoch):
             self.application.assigned(to_session(record), taken_over=True)
 
-    def committed_late(self, seq: int, record: SessionRecord) -> None:
+    def committed_late(self, seq: int, record: SessionRecord, has_timed_out: bool = False) -> None:
         """Ask the application what to do with a session that was bound after its caller had given up."""
         op_id = self.op_id(seq)
-        self.report("LATE_COMMIT", f"{op_id}: {record.session_id} was bound after its caller gave up")
+        if has_timed_out:
+            self.report("LATE_COMMIT", f"{op_id}: {record.session_id} was bound after its caller gave up")
+        else:  # A cancellation says nothing about the cluster, so it must not alert an operator.
+            log.info("%s: %s was bound for a call that was cancelled", op_id, record.session_id)
         if self.application.handles.is_hosts(record.session_id):
             return
         self.lease_regained.note_late(record)

@@ -49,6 +49,10 @@ class HeldCommits:
     async def commit_late(self):
         """Tell the caller that the outcome is unknown, and commit the operation afterwards."""
         await self.time_out()
+        self.commit_for_nobody()
+
+    def commit_for_nobody(self):
+        """Commit the newest operation as if it had been on its way when its caller gave up."""
         ticket = self.tickets.pop()
 
         def submit(runtime):

@@ -114,6 +114,24 @@ async def test_a_proposed_login_commits_without_a_handle():
         assert len(creates.sent) == 1
 
 
+@pytest.mark.parametrize("is_cancelled", [False, True], ids=["timed out", "cancelled"])
+async def test_a_late_commit_alerts_an_operator_only_after_a_timeout(is_cancelled):
+    async with servers(1, is_worker=True) as (server,):
+        with held(server, ops.create) as creates:
+            task = asyncio.create_task(server.login())
+            await creates.wait()
+            if is_cancelled:
+                task.cancel()
+                await until(lambda: creates.tickets[0].deliver is None)
+            else:
+                await creates.time_out()
+            creates.commit_for_nobody()
+            await asyncio.gather(task, return_exceptions=True)
+        await until(lambda: "alice" in server.node._runtime.machine.sessions)
+        await is_in_state(server, SessionState.RECOVERING)
+        assert server.node._runtime.counters["event:LATE_COMMIT"] == (0 if is_cancelled else 1)
+
+
 @pytest.mark.parametrize("is_running", [False, True], ids=["queued", "running"])
 @pytest.mark.parametrize("op", ["get", "sessions", "end"])
 async def test_each_request_gets_one_response(op, is_running, monkeypatch):
