@@ -32,6 +32,8 @@ log = logging.getLogger("raftstore.node")
 
 STOP_STEP_MS = 1_500  # how long each step of a graceful shutdown may take, unless its work grows with the sessions
 HUNG_SHARE = 0.9  # A failure after this share of a callback's time is a timeout, which a worker measures on its own.
+# How much of its limit a stop may wait for the values from the stop before. Those are on disk, unlike the new ones.
+KEPT_VALUES_SHARE = 0.5
 SAVE_AGAIN_S = 0.25  # how long a stop waits before it repeats the write of a last value
 
 _NS_PER_S = 1_000_000_000
@@ -48,6 +50,7 @@ class Shutdown:
         self._drain = drain
         self._takeovers = takeovers
         self._release_timeout_ms = dispatch.STOP_RELEASES_MAX_MS  # for all releases of the stop
+        self.waited_ns = 0  # how much of that time has gone into the values from the stop before
 
     def set_release_timeout(self, timeout_ms: int | None) -> None:
         """Set how long the releases of the stop may take, unless they have begun. Any thread may call this."""
@@ -63,7 +66,9 @@ class Shutdown:
     async def leave(self, drain: bool, may_announce_leave: bool) -> None:
         """Give up all sessions, tell the cluster if that is safe, and close the core."""
         core = self._runtime.core
-        await self._runtime.kept_values.wait_before_stop(self._release_timeout_ms)
+        begun_ns = core.clock.now_ns()
+        await self._runtime.kept_values.wait_before_stop(int(self._release_timeout_ms * KEPT_VALUES_SHARE))
+        self.waited_ns = core.clock.now_ns() - begun_ns
         if drain and not self._runtime.config.is_sticky:  # a sticky node keeps its sessions while it is stopped
             await self._drain_before_stop()
         # The sessions are not served between their release and the `leave`, and an election would add to that time.
@@ -87,7 +92,7 @@ class Shutdown:
 
     async def _give_up_all(self) -> bool:
         """Stop acting for all sessions. Returns whether the application has released them."""
-        releases = LastReleases(self._runtime, self._release_timeout_ms)
+        releases = LastReleases(self._runtime, self._release_timeout_ms, self.waited_ns)
         has_released = await releases.run()
         if releases.has_given_up:
             self._registry.releases.skip_the_rest()
@@ -131,7 +136,7 @@ class Shutdown:
 
 
 class LastReleases:
-    """Lets the application release all sessions within `timeout_ms`. Only the node's event loop uses it.
+    """Lets the application release all sessions within `timeout_ms`, of which `spent_ns` has already passed.
 
     This goes on while the releases make progress, up to an overall limit. Each has its own timeout (dispatch.py), and a
     task that meets one starts no further release. Async callbacks that hang therefore end the stop.
@@ -140,12 +145,14 @@ class LastReleases:
     sessions, and hands over any whose client has gone elsewhere (node/requests/overload.py). That gives nobody a second
     owner, because a hand-over releases its session like any other, and takes turns with the stop. The stop's
     departure is never over, so a failed hand-over does not bring the session back.
+
+    Only the node's event loop uses it.
     """
 
-    def __init__(self, runtime: ServingNode, timeout_ms: int) -> None:
+    def __init__(self, runtime: ServingNode, timeout_ms: int, spent_ns: int = 0) -> None:
         self._runtime = runtime
         self._timeout_s = timeout_ms / 1_000
-        self._begun_ns = runtime.clock.now_ns()
+        self._begun_ns = runtime.clock.now_ns() - spent_ns
         self.until_ns = self._begun_ns + timeout_ms * 1_000_000
         self._losses_before = copy(runtime.dispatcher.losses)
         self._gone = 0  # how many sessions have left before their turn
@@ -163,7 +170,7 @@ class LastReleases:
         # A stopping gateway relies on its closed gate instead of a release, and serves nobody.
         runtime.core.is_still_serving = runtime.application.kind != "gateway"
         try:
-            async with asyncio.timeout(self._timeout_s):
+            async with asyncio.timeout((self.until_ns - runtime.clock.now_ns()) / _NS_PER_S):
                 return await self._release_all()
         except TimeoutError:
             self.has_given_up = True

@@ -43,6 +43,7 @@ class Departure:
     servers: list[Server]
     began: int
     live: list[Watched]  # the handles that were live when it began
+    waited_ns: int = 0  # how much of its limit a node's stop had already used for kept values
 
     def returned_values(self) -> Iterator[tuple[Watched, str]]:
         """Yield each last value that `on_release` has returned in time since it began, with its handle.
@@ -81,6 +82,8 @@ class StopWatch:
     # --- the three occasions ---------------------------------------------------------------------------------
     async def _stop_node(self, process: Process, give_up_all: Callable[[], Awaitable[bool]]) -> bool:
         stop = self._begin(f"the stop of {process.name}", process, self._servers_at(process))
+        node: Any = process.node
+        stop.waited_ns = node._runtime.shutdown.waited_ns
         has_released = await give_up_all()
         if self._is_undisturbed(stop) and not self._has_reached_limit(stop):
             self._check_releases(stop)
@@ -143,7 +146,7 @@ class StopWatch:
         Allowed by docs/reference/stops.md, "Stops and drains": "The limit of a stop is 25 s unless you pass
         `release_timeout_ms`."
         """
-        took_ms = (self._world.scheduler.now - stop.began) / MS
+        took_ms = (self._world.scheduler.now - stop.began + stop.waited_ns) / MS
         return took_ms * (1 + self._world.plan.drift_ppm / 1e6) >= STOP_LIMIT_MS
 
     # --- comparisons -----------------------------------------------------------------------------------------

@@ -89,7 +89,7 @@ STOP_MUTANTS: dict[str, Defect] = {
     "second-stop-abandons-kept-values": Defect(
         "A stop soon after the start does not wait until the last values from the previous stop are saved.",
         "stops",
-        edit(KeptValues.wait_before_stop, "not core.raft.sees_majority()", "True"),
+        edit(KeptValues.wait_before_stop, "core.is_cut_off()", "True"),
     ),
     "outdated-kept-value-is-saved": Defect(
         "A node saves a last value from its disk, although the session has had another handle since.",

@@ -8,8 +8,10 @@ from contextlib import asynccontextmanager
 import pytest
 
 from raftstore import Node, Reason, Rejected
+from raftstore.protocol import ops
 from raftstore.storage import last_values
 from raftstore.testing.waiting import until
+from tests.node.handles.held_commits import held
 from tests.node.handles.rig import PATIENCE_MS, Server, address, both_hosts, has_value, servers
 
 NAMES = [f"user-{number}" for number in range(10)]
@@ -149,6 +151,24 @@ async def test_the_summary_counts_the_kept_values_that_still_wait(has_majority, 
         assert summary.endswith("sessions. It keeps 10 last values on disk until its next start")
         async with restarted(stopped):
             await has_value(other, b"last", NAMES[0])
+
+
+async def test_one_limit_covers_the_wait_for_kept_values_and_the_releases(caplog):
+    """The values cannot be saved, and each release takes a tenth of the limit."""
+    released = []
+    turn = asyncio.Lock()
+
+    async def on_release(handle):
+        async with turn:
+            await asyncio.sleep(0.2)
+        released.append(handle)
+
+    async with after_a_lone_stop() as (stopped, _), restarted(stopped, on_release=on_release) as again:
+        with held(again, ops.set_value):
+            await asyncio.gather(*(again.login(name) for name in NAMES[:8]))
+            await again.node.stop(release_timeout_ms=2_000)
+    assert "because the releases may take only 2 s" in caplog.text
+    assert len(released) >= 4
 
 
 async def test_a_second_stop_adds_its_values_to_those_that_still_wait():

@@ -52,6 +52,6 @@ async def test_the_values_of_an_earlier_stop_do_not_count_as_kept_by_this_one(fi
     def values(names):
         return [KeptValue(name, 1, 1, 1, (), b"last") for name in names]
 
-    kept_values = KeptValues(SimpleNamespace(core=SimpleNamespace(stopped=None)), SessionLocks())
+    kept_values = KeptValues(SimpleNamespace(failed=None), SessionLocks())
     kept_values.begin(SimpleNamespace(keep_last_values=AsyncMock(return_value=fitting)), values("ab"))
     assert await kept_values.keep(values("cde")) == kept

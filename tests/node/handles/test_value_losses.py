@@ -7,6 +7,8 @@ import threading
 import pytest
 
 from raftstore.protocol import ops
+from raftstore.storage.last_values import read_last_values
+from raftstore.system.disk import OsDisk
 from raftstore.testing.waiting import until
 from tests.node.handles.bare_worker import bare
 from tests.node.handles.held_commits import held
@@ -42,26 +44,49 @@ async def test_a_worker_reports_no_value_that_its_node_has_read(stopping, caplog
     assert "last value" not in caplog.text
 
 
-async def test_a_stopping_node_reports_a_value_that_comes_too_late_for_its_disk(caplog):
+@pytest.mark.parametrize("moment", ["during the write", "after the write", "after the core has closed"])
+async def test_a_stop_keeps_a_value_that_comes_late(moment, caplog):
+    async with servers(settings=LONG_DEADLINE, is_worker=True, on_release=lambda handle: b"last") as (server, _, _):
+        runtime = server.node._runtime
+        part, name = {
+            "during the write": (runtime.persistence, "keep_last_values"),
+            "after the write": (runtime.registry, "stop"),
+            "after the core has closed": (runtime.shutdown, "leave"),
+        }[moment]
+        step, has_ended, may_go_on = getattr(part, name), threading.Event(), threading.Event()
+
+        async def run_and_wait(*arguments):
+            result = await step(*arguments)
+            has_ended.set()
+            await until(may_go_on.is_set)
+            return result
+
+        setattr(part, name, run_and_wait)
+        await server.login("bob")
+        async with bare(server.node) as lost:
+            await lost.ask("login", session_id="alice", binding=address()._asdict())  # It never asks for a deadline.
+            assert (await lost.read())["event"] == "release"
+            server.node.isolate(set(server.node.config.node_ids))
+            await until(lambda: not runtime.core.raft.sees_majority())
+            stop = asyncio.create_task(server.node.stop())
+            await until(has_ended.is_set)
+            lost.tell("released", handle=1, value=base64.b64encode(b"late").decode())
+            await lost.ask("ping")
+            may_go_on.set()
+            await stop
+        kept = read_last_values(OsDisk(), str(server.node.config.node(server.id).data_dir))
+        assert [(one.session_id, one.value) for one in kept] == [("bob", b"last"), ("alice", b"late")]
+    assert "keeps 1 more last value on disk" in caplog.text and "last value of session" not in caplog.text
+
+
+async def test_a_value_that_comes_after_the_stop_is_reported(caplog):
     async with servers(1, settings=LONG_DEADLINE, is_worker=True) as (server,), bare(server.node) as lost:
         await lost.ask("login", session_id="alice", binding=address()._asdict())  # It never asks for a deadline.
         assert (await lost.read())["event"] == "release"
         registry = server.node._runtime.registry
-        stop_registry, has_written, may_go_on = registry.stop, threading.Event(), threading.Event()
-
-        async def stop_and_wait(*arguments):
-            has_released = await stop_registry(*arguments)
-            has_written.set()
-            await until(may_go_on.is_set)
-            return has_released
-
-        registry.stop = stop_and_wait
-        stop = asyncio.create_task(server.node.stop())
-        await until(has_written.is_set)
-        lost.tell("released", handle=1, value=base64.b64encode(b"late").decode())
-        await lost.ask("deadline")
-        may_go_on.set()
-        await stop
+        entry = registry.index.newest("alice")
+        await server.node.stop()
+        registry.releases.confirm(entry, b"late")
     assert "the last value of session alice may be lost" in caplog.text
 
 
@@ -76,7 +101,7 @@ async def test_an_arrival_waits_for_a_value_whose_write_has_timed_out(is_worker)
                 await until(lambda: commits.tickets or server.arrived)
                 if commits.tickets:
                     await commits.time_out()
-                    commits.tickets.clear()
+                    del commits.tickets[0]  # The next attempt may already be behind it.
         assert (await server.arrival()).value == b"last"
         await has_value(server, b"last")
 
