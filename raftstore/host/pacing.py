@@ -6,7 +6,8 @@ needs would wait behind all of them. A `Pacer` therefore lets the application ca
 """
 
 import asyncio
-from contextlib import suppress
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
 
 from raftstore.host import dispatch
@@ -64,6 +65,12 @@ class ReleasePacer:
                 self._started = 0
             self._started += 1
             return True
+
+    @asynccontextmanager
+    async def after(self, room: AbstractAsyncContextManager[bool]) -> AsyncIterator[bool]:
+        """Enter a window's `room`, and then `wait`. The value is False if either gives that."""
+        async with room as has_room:
+            yield has_room and await self.wait()
 
     async def _catches_up(self) -> bool:
         dispatcher = self._dispatcher

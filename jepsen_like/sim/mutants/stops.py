@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from contextlib import closing
-from inspect import unwrap
 from typing import Any
 
 from jepsen_like.sim.patching import Defect, Mutant, attribute, edit, several
@@ -118,7 +117,7 @@ STOP_MUTANTS: dict[str, Defect] = {
     "hand-over-needs-no-room": Defect(
         "A hand-over ends its handle, although its callback cannot finish before the request's deadline.",
         "stops",
-        edit(unwrap(HandleReleases.room_for), "(has_caller and entry.state is not State.LIVE)", "has_caller"),
+        edit(HandleReleases.room_for, "(has_caller and entry.state is not State.LIVE)", "has_caller"),
     ),
     "stop-overlooks-progress": Defect(
         "A stop cancels its callbacks when none has finished for three seconds, although they keep making queries.",
