@@ -180,9 +180,9 @@ class BlockingNode(Unique):
     def events(self, after: int = 0, *, cluster_id: str) -> Iterator[AuditEvent]: ...
     def events(self, after: int = 0, *, cluster_id: str | None = None) -> Iterator[Mapping[str, Any]]:
         """Iterate over the audit events after number `after`, blocking for new ones. See `Node.events`."""
-        events: AsyncIterator[Mapping[str, Any]] = self._node.events(after, cluster_id=cluster_id)
+        batches = self._node._event_batches(after, cluster_id)
         while True:
-            yield self._run(_next(events, {}))
+            yield from self._run(_next(batches, []))
 
     def snapshot(self, *, consistency: str = "linearizable") -> Iterator[bytes]:
         """Iterate over the bytes of a file that holds the state of the whole cluster. See `Node.snapshot`."""

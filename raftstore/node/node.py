@@ -7,7 +7,7 @@
 import asyncio
 import functools
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self, overload
@@ -651,6 +651,13 @@ class Node(NodeApi, Unique):
         One event named "AuditGap" stands for the events that this node lacks, for example because it caught up from a
         snapshot. It has only the keys `event`, `from`, `to` and `number`. Another node may have those events.
         """
+        async with aclosing(self._event_batches(after, cluster_id)) as batches:
+            async for batch in batches:
+                for event in batch:
+                    yield event
+
+    async def _event_batches(self, after: int, cluster_id: str | None = None) -> AsyncGenerator[list[dict[str, Any]]]:
+        """Like `events`, but yield all that are at hand, for callers that pay for each step."""
         after, cluster_id = all_plain(after, cluster_id)
         AFTER_EVENT.validate(after)
         if cluster_id is not None:  # Once is enough, because a node must be restarted to join another cluster.
@@ -658,9 +665,8 @@ class Node(NodeApi, Unique):
         while True:
             runtime = self._opened()
             batch = await self._bridge.run(runtime.events_stream.next(after, runtime.core.replica, runtime.audit))
-            for event in batch:
-                after = event["number"]
-                yield event
+            after = batch[-1]["number"]
+            yield batch
 
     def audit_end(self) -> int:
         """Return the number of the latest audit event on this node."""

@@ -295,6 +295,10 @@ class FakeNode(SessionOps):
         finally:
             self.readers -= 1
 
+    async def _event_batches(self, after: int) -> AsyncIterator[list[dict[str, Any]]]:
+        async for event in self.events(after):
+            yield [event]
+
     async def snapshot(self, *, consistency: str = "linearizable") -> AsyncGenerator[bytes]:
         if self.failure is not None:
             raise self.failure

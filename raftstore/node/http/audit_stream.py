@@ -9,9 +9,10 @@ aborts the connection, which HTTP clients report as an error.
 """
 
 import asyncio
-import json
+from itertools import batched
 from typing import TYPE_CHECKING
 
+import orjson
 from aiohttp import web
 
 from raftstore.errors import Unavailable
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
 READERS_MAX = 32  # Concurrent audit streams. Further ones get OVERLOADED.
 READERS_OF_ONE_MAX = 8  # The same for one certificate or local user.
 READER_STALL_MAX_S = 30.0  # the stream ends if the caller reads nothing for this long
+SENT_AT_ONCE = 64  # events in one write. More could make a slow caller look stalled.
 QUIET_MAX_S = 5.0  # without `follow`, how long to wait for events that the node has counted but not yet written
 
 
@@ -98,9 +100,9 @@ class AuditStream(Handlers):
 
     async def _copy(self, reader: ApiConnection, response: web.StreamResponse, after: int, last: int | None) -> int:
         """Send events up to number `last`, or until the caller disconnects or the server stops. Returns how far."""
-        events = self._node.events(after)
+        batches = self._node._event_batches(after)
         while last is None or after < last:
-            coming = asyncio.ensure_future(anext(events))
+            coming = asyncio.ensure_future(anext(batches))
             quiet_max_s = None if last is None else QUIET_MAX_S
             try:
                 await asyncio.wait({coming, reader.left}, timeout=quiet_max_s, return_when=asyncio.FIRST_COMPLETED)
@@ -108,9 +110,13 @@ class AuditStream(Handlers):
                     break
             finally:
                 coming.cancel()
-            event = coming.result()
-            line = json.dumps(event, separators=(",", ":")) + "\n"
-            async with asyncio.timeout(READER_STALL_MAX_S):
-                await response.write(line.encode())
-            after = event["number"]
+            lines = []
+            for event in coming.result():
+                lines.append(orjson.dumps(event) + b"\n")
+                after = event["number"]
+                if last is not None and after >= last:
+                    break
+            for some in batched(lines, SENT_AT_ONCE, strict=False):
+                async with asyncio.timeout(READER_STALL_MAX_S):
+                    await response.write(b"".join(some))
         return after
