@@ -55,7 +55,7 @@ def test_a_thread_that_is_interrupted_leaves_no_call_behind(tmp_path: Path) -> N
 
     async def wait() -> None:
         try:
-            await until(lambda: sys._current_frames()[caller].f_code.co_name == "wait", "the caller waits")
+            await until(lambda: sys._current_frames()[caller].f_code.co_name == "result", "the caller waits")
             signal.pthread_kill(caller, signal.SIGALRM)
             await asyncio.Event().wait()
         finally:
