@@ -4,6 +4,7 @@ import asyncio
 import signal
 import sys
 import threading
+import traceback
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -53,9 +54,12 @@ def test_a_thread_that_is_interrupted_leaves_no_call_behind(tmp_path: Path) -> N
     """Otherwise the node could own a session that no caller knows about."""
     has_ended, caller = threading.Event(), threading.get_ident()
 
+    def is_waiting() -> bool:
+        return any(frame.name == "result" for frame in traceback.extract_stack(sys._current_frames()[caller]))
+
     async def wait() -> None:
         try:
-            await until(lambda: sys._current_frames()[caller].f_code.co_name == "result", "the caller waits")
+            await until(is_waiting, "the caller waits")
             signal.pthread_kill(caller, signal.SIGALRM)
             await asyncio.Event().wait()
         finally:
