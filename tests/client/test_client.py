@@ -361,7 +361,9 @@ BROKEN_FIELDS = [
 ]
 
 
-@pytest.mark.parametrize("sessions", [7, [7], [[]], [{}], *([SHOWN | one] for one in BROKEN_FIELDS)])
+@pytest.mark.parametrize(
+    "sessions", [7, [7], [[]], [{}], [list(SHOWN)], [[None] * 15], *([SHOWN | one] for one in BROKEN_FIELDS)]
+)
 async def test_a_listing_with_a_malformed_session_is_rejected(tmp_path: Path, sessions: object) -> None:
     body = json.dumps({"sessions": sessions}).encode()
 

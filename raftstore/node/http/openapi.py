@@ -44,8 +44,8 @@ Unknown and duplicate arguments are refused. Later releases may add keys and rea
 that you do not know. Fields that end in `_ms` are in milliseconds. Every `GET` route except the streams also supports
 `HEAD`. A request that is not valid HTTP, or has a line longer than 8,190 bytes, gets a plain-text 400 response.
 
-With the header `Prefer: return=minimal`, a successful read, listing or operation is faster, because its sessions have
-no `preferred_owner` or `owner_address`.
+With the header `Prefer: sessions=rows`, a successful read, listing or operation is faster, and each session is an
+array: the fields of the library's `Session` in their order, and then the value or null. A binding is an array too.
 
 Percent-encode session ids. A Base64 key needs `%2F` for each `/`, and in a query also `%2B` for each `+`. Paths have no
 trailing slash.

@@ -4,7 +4,7 @@ Each method of `SessionOps` automatically becomes a route. Its arguments come fr
 defaults and the description of the operation come from the method in `raftstore/session_ops.py`.
 """
 
-from binascii import b2a_base64
+from base64 import b64encode
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import nullcontext
@@ -42,6 +42,7 @@ from raftstore.node.requests.listing import LIST_LIMIT_MAX, Turns
 from raftstore.protocol import ops
 from raftstore.protocol.ending import CREATED_AT_MS, FORCE, REASON
 from raftstore.protocol.gateway_names import LOGIN_HEADER
+from raftstore.protocol.session_rows import PREFER, PREFER_ROWS, row_of
 from raftstore.session_ops import PROMISE_MAX_MS, PROMISE_MS, SESSION_OPS, SessionOps
 from raftstore.status import Explanation, Outcome, Ownership, SessionJson
 from raftstore.transport.certs import GATEWAY, OPERATOR, READ
@@ -54,7 +55,7 @@ TIMEOUT_MS_MAX = 600_000
 LISTINGS_PER_CLIENT_MAX = 8  # concurrent page requests per client; further ones are refused with OVERLOADED
 WRITTEN_AT_ONCE = 100  # how many sessions of a page are serialized before yielding to the event loop
 
-Show = Callable[[Session, bool], SessionJson]  # The flag says whether the caller may see the value.
+Show = Callable[[Session, bool], object]  # The flag says whether the caller may see the value.
 
 _ONE = "/v1/sessions/{session_id}"
 _SESSION_ID = {"session_id": Argument(values.SESSION_ID_PART, "The id, percent-encoded.", True, example="alice")}
@@ -373,23 +374,18 @@ class SessionHandlers(Handlers):
         return encoded_answer(b'{"session":%b}\n' % orjson.dumps(show(session, shows_value)))
 
     def _showing(self, request: web.Request) -> Show:
-        """Return how to show sessions. A caller can do without the preferred owner, which is slow to compute."""
-        return _bare if request.headers.get("Prefer") == "return=minimal" else self._shown
+        """Return how to show sessions. Rows also omit the preferred owner, which is slow to compute."""
+        return row_of if request.headers.get(PREFER) == PREFER_ROWS else self._shown
 
     def _shown(self, session: Session, shows_value: bool) -> SessionJson:
         """Return the session as JSON, with its preferred owner and, if known, its owner's address."""
-        shown = _bare(session, shows_value)
+        shown = session.as_dict()
         shown["preferred_owner"] = self._node.preferred_owner(session.session_id)
         if address := self._node.public_address(session.owner):
             shown["owner_address"] = address
+        if shows_value and session.value is not None:
+            shown["value"] = b64encode(session.value).decode()
         return shown
-
-
-def _bare(session: Session, shows_value: bool) -> SessionJson:
-    shown = session.as_dict()
-    if shows_value and (value := session.value) is not None:
-        shown["value"] = b2a_base64(value, newline=False).decode()
-    return shown
 
 
 def _route_of(name: str, op: ops.Operation) -> ApiRoute:

@@ -92,6 +92,16 @@ async def test_the_client_asks_for_no_preferred_owner_that_it_would_drop(tmp_pat
         assert asked == ["alice"]
 
 
+async def test_a_row_has_the_fields_of_a_session_in_their_order(tmp_path: Path) -> None:
+    async with serving(tmp_path) as served:
+        shown = (await served.call("POST", "/v1/sessions/s/create", {"binding": BINDING, "value": "dg=="}))[1][
+            "session"
+        ]
+        row = (await served.call("GET", "/v1/sessions/s", headers={"Prefer": "sessions=rows"}))[1]["session"]
+    fields = [shown.get(name) for name in (*Session._fields, "value")]
+    assert row == [list(field.values()) if isinstance(field, dict) else field for field in fields]
+
+
 async def test_a_rejection_says_where_to_go(tmp_path: Path) -> None:
     """The preferred owner is inside the session if the response has one, and at the top level otherwise."""
     node = FakeNode("vpn-1")
