@@ -4,16 +4,16 @@ A client is not served from the beginning of its release, so a crowd must wait h
 The window sees only when each release begins and ends. It therefore works alike for a host in this process and for a
 worker. Workers use this module too, so it must not import the node.
 
-A callback that hangs must not keep other callers out. A queue moves at its head, so a release takes no caller's place
-once a later one has overtaken it and no earlier one has ended for PROBE_S. A caller is refused only if the last
-releases have shown a queue, or if a plain callback blocks the thread that its own would need.
+A callback that hangs must not keep other callers out. At first it cannot be told from one that waits in a queue, but
+that queue would soon move, and a hang ends in a timeout. So a release that has run for PROBE_S counts as hanging only
+while no slow release succeeds, and only if another has just timed out, or if a caller can wait no longer.
 
 A wrong guess costs only time. No session is given up before its own release has ended. These are the
 slow cases:
 
 - If one of the first releases is quick and the others are slow, the window grows from round to round. 1,000
   independent callbacks of two seconds then take about 16 s.
-- A queue whose turns take longer than PROBE_S looks like a hang at first, so too many callers join it.
+- A queue whose first turn outlasts the callers' timeouts looks like a hang, so a few more of them join it.
 - If callbacks suddenly slow down, the handles that have already ended wait at the new pace.
 - If a blocking callback waits for a thread that polls `is_live`, more handles end in each round. 4,000 clients take
   about eight rounds of a second.
@@ -21,12 +21,12 @@ slow cases:
 
 import asyncio
 import inspect
-from collections import OrderedDict, deque
+from bisect import bisect
+from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
-from itertools import count
-from typing import NamedTuple
+from math import inf
 
 from raftstore.host import dispatch
 from raftstore.system import throttle
@@ -46,8 +46,10 @@ PROBE_S = 0.5
 FEW_MAX = 8  # A silence among more releases may be that of a queue, in which each takes one lock several times.
 TRIVIAL_S = 0.05  # A quicker release may have had nothing to do, and says nothing about the others.
 RECENT_S = 3.0  # How long a measurement counts: a pause of the program, or its pace once the crowd has left.
+TIMEOUT_HEARD_S = 0.1  # How soon the window hears of a timeout. With more, a long queue would pass for a hang.
 
 _INSTANT_S = 1e-6
+_TIMER_SLACK_S = 0.005
 
 
 @dataclass(eq=False, slots=True)
@@ -58,13 +60,7 @@ class _Place:
     until_s: float | None  # when its caller needs it to have ended, if it has one
     admitted: asyncio.Future[bool] | None = None
     admitted_s: float = 0.0
-
-
-class _Run(NamedTuple):
-    """A release that has begun. The numbers give their order."""
-
-    number: int
-    begun_s: float
+    is_due: bool = False  # whether its caller can wait no longer
 
 
 class ReleaseWindow:
@@ -95,21 +91,20 @@ class ReleaseWindow:
         self._others: deque[_Place] = deque()
         self._places: dict[str, _Place] = {}  # those that were admitted, by session
         self._reserved: dict[_Place, None] = {}  # those of them that have not begun, oldest first
-        self._moving: OrderedDict[_Run, None] = OrderedDict()  # the running releases that do not hang, oldest first
-        self._moving_until_s = 0.0  # None of those is taken to hang before this time.
-        self._numbers = count(1)
-        self._newest_ended = 0  # The releases with lower numbers have been overtaken.
-        self._hanging = 0
+        self._begun_s: list[float] = []  # when each running release began, in order
         self._running_for_callers = 0
         self._finished = 0
         self._changed_s = 0.0  # when a release last began or ended
         self._finished_s = 0.0
         self._progress_s = 0.0  # when a release last ended in any other way than by a timeout
-        self._crowded_s = 0.0  # when even the smallest window was last full
+        self._slow_s = -inf  # when a release last succeeded after more than PROBE_S
+        self._timed_out_s = -inf  # when one last timed out
+        self._crowded_s = 0.0  # when even the smallest window was last full, or callers waited
         self._size = 0.0
         self._knows_pace = False
         self._silence_s = 0.0  # the longest time in which a few running releases showed no change
         self._queue_turn_s = 0.0  # how much each other release has delayed the last one, if they run side by side
+        self._queued_s = -inf  # when a release last confirmed that
         self._pause = _Pause()
         self._is_look_due = False
         self._later_look: asyncio.TimerHandle | None = None
@@ -124,63 +119,46 @@ class ReleaseWindow:
     @property
     def size(self) -> int:
         """How many releases may be open now."""
-        if self._has_probed() and not self._is_one_by_one():
-            return self._size_max
-        return self._size_min if self._is_stale() else max(self._size_min, min(round(self._size), self._size_max))
+        if self._is_stale():
+            return self._size_min
+        if self._is_one_by_one():
+            return max(self._size_min, min(round(self._size), WINDOW_MAX))
+        size_max = min(WINDOW_MAX, self._side_by_side_max or WINDOW_MAX)
+        return size_max if self._has_probed() else max(self._size_min, min(round(self._size), size_max))
 
     @property
     def _size_min(self) -> int:
         return WINDOW_IN_TURN_MIN if self._is_one_by_one() else WINDOW_MIN
 
     @property
-    def _size_max(self) -> int:
-        return WINDOW_MAX if self._is_one_by_one() else min(WINDOW_MAX, self._side_by_side_max or WINDOW_MAX)
-
-    @property
     def _running(self) -> int:
-        return len(self._moving) + self._hanging
+        return len(self._begun_s)
 
     @property
     def _open(self) -> int:
         return len(self._reserved) + self._running
 
-    @property
-    def _ahead(self) -> int:
-        """How many releases one more may have to wait for."""
-        return len(self._reserved) + len(self._moving)
+    def _is_recent(self, moment_s: float) -> bool:
+        return self._now_s() - moment_s <= RECENT_S
 
     def _is_stale(self) -> bool:
-        return self._running < self._size_min and self._now_s() - self._crowded_s > RECENT_S
-
-    def _is_silent(self) -> bool:
-        return self._running >= WINDOW_MIN and self._now_s() - self._changed_s >= PROBE_S - _INSTANT_S
+        return self._running < self._size_min and not self._is_recent(self._crowded_s)
 
     def _has_probed(self) -> bool:
-        return self._is_silent() and (not self._knows_pace or (self._is_eager and self._running <= FEW_MAX))
-
-    def _set_aside_hanging(self) -> None:
-        """Stop counting the releases that later ones have overtaken, unless the oldest of them keep ending."""
-        now_s = self._now_s() + _INSTANT_S
-        while self._moving and not self._is_one_by_one():
-            oldest = next(iter(self._moving))
-            if oldest.number > self._newest_ended or now_s < max(oldest.begun_s + PROBE_S, self._moving_until_s):
-                return
-            del self._moving[oldest]
-            self._hanging += 1
+        is_silent = self._running >= WINDOW_MIN and self._now_s() - self._changed_s >= PROBE_S - _INSTANT_S
+        return is_silent and (not self._knows_pace or (self._is_eager and self._running <= FEW_MAX))
 
     def _note_change(self) -> None:
         """Keep what the time since the last change has shown. Call this before a release begins or ends."""
         now_s = self._now_s()
         if self._is_stale():
-            self._size, self._knows_pace, self._pause = 0, False, _Pause()
-            self._silence_s = self._queue_turn_s = 0
+            self._size, self._knows_pace, self._silence_s, self._pause = 0, False, 0, _Pause()
         elif self._has_probed():
             self._size = WINDOW_MAX
         elif 0 < self._running <= FEW_MAX:
             self._silence_s = max(self._silence_s, now_s - self._changed_s)
-        self._set_aside_hanging()
         self._changed_s = now_s
-        if self._open >= self._size_min:
+        if self._open >= self._size_min or self._callers:
             self._crowded_s = self._changed_s
 
     def _learn_side_by_side(self, took_s: float, together: int, *, has_timed_out: bool) -> None:
@@ -214,11 +192,34 @@ class ReleaseWindow:
             pause.worked_since_s += turn_s
         self._size = min((IN_TURN_S + pause.took_s) / pause.turn_s, GROWTH_MAX * pause.turns_since)
 
-    def _expected_s(self) -> float:
-        """Return how long one more release would take, as far as the last ones have shown a queue."""
-        if not self._ahead or not self._knows_pace:
+    def _learn_queue(self, took_s: float, ended: int, *, has_failed: bool) -> None:
+        """Keep what a release has shown of a queue or a hang. With this one, `ended` releases ended in its time."""
+        now_s = self._now_s()
+        # Without a veto, only its duration shows that a callback has timed out.
+        if -_TIMER_SLACK_S <= took_s - dispatch.RELEASE_MAX_S <= TIMEOUT_HEARD_S:
+            self._timed_out_s = now_s
+        elif not has_failed:
+            if took_s >= PROBE_S:
+                self._slow_s = now_s
+            if took_s >= (turn_s := self._turn_s()):  # A quicker one has bypassed the queue.
+                if ended > 1:
+                    queued_s = took_s - self._silence_s
+                    turn_s = queued_s / (ended - 1) if queued_s >= TRIVIAL_S else 0
+                self._queue_turn_s, self._queued_s = turn_s, now_s
+
+    def _turn_s(self) -> float:
+        """Return how much each open release delays the next, as far as the last ones have shown a queue."""
+        if not self._knows_pace:
             return 0
-        return (self._ahead + 1) * (self._pause.turn_s if self._is_one_by_one() else self._queue_turn_s)
+        if self._is_one_by_one():
+            return self._pause.turn_s
+        return self._queue_turn_s if self._is_recent(self._queued_s) else 0
+
+    def _hanging(self) -> int:
+        """Return how many releases may hang. None does while slow ones succeed, because that may be a queue."""
+        if self._is_one_by_one() or self._is_recent(self._slow_s):
+            return 0
+        return bisect(self._begun_s, self._now_s() - PROBE_S + _INSTANT_S)
 
     @contextmanager
     def measuring(self, session_id: str) -> Iterator[None]:
@@ -229,8 +230,8 @@ class ReleaseWindow:
             return
         self._note_change()
         self._reserved.pop(place, None)
-        run = _Run(next(self._numbers), self._now_s())
-        self._moving[run] = None
+        begun_s = self._now_s()
+        self._begun_s.append(begun_s)
         self._running_for_callers += place.until_s is not None
         running, finished = self._running, self._finished
         has_failed = True
@@ -239,35 +240,15 @@ class ReleaseWindow:
             has_failed = False
         finally:
             self._note_change()
+            self._begun_s.remove(begun_s)
             self._running_for_callers -= place.until_s is not None
             self._finished += 1
             # It may have overtaken those that are still running only because it did not need their lock.
-            counts_overtaken = self._is_eager and self._now_s() - run.begun_s >= TRIVIAL_S
+            counts_overtaken = self._is_eager and self._now_s() - begun_s >= TRIVIAL_S
             together = running if counts_overtaken else min(running, self._finished - finished)
-            self._learn(run.begun_s, together, has_failed=has_failed)
-            self._note_end(run, together, has_failed=has_failed)
+            self._learn(begun_s, together, has_failed=has_failed)
+            self._learn_queue(self._now_s() - begun_s, self._finished - finished, has_failed=has_failed)
             self.look_soon()
-
-    def _note_end(self, run: _Run, together: int, *, has_failed: bool) -> None:
-        """Keep what a release has shown of a queue."""
-        now_s = self._now_s()
-        took_s = now_s - run.begun_s
-        # Without a veto, only its duration shows that a callback has timed out.
-        has_worked = not has_failed and abs(took_s - dispatch.RELEASE_MAX_S) > LATE_S - dispatch.RELEASE_MAX_S
-        if run in self._moving:
-            was_oldest = run is next(iter(self._moving))
-            del self._moving[run]
-            self._newest_ended = max(self._newest_ended, run.number)
-            if not was_oldest:  # It may not have needed what the others queue for.
-                return
-            self._moving_until_s = max(self._moving_until_s, now_s + PROBE_S)
-        else:
-            self._hanging -= 1
-            if has_worked:  # It was only slow, as the others may be.
-                self._moving_until_s = now_s + RECENT_S
-        if has_worked and together > 1:
-            queued_s = took_s - self._silence_s
-            self._queue_turn_s = queued_s / (together - 1) if queued_s >= TRIVIAL_S else 0
 
     def _learn(self, begun_s: float, together: int, *, has_failed: bool) -> None:
         now_s = self._now_s()
@@ -306,13 +287,25 @@ class ReleaseWindow:
         loop = asyncio.get_running_loop()
         place.admitted = loop.create_future()
         (self._others if within_s is None else self._callers).append(place)
-        timer = None if within_s is None else loop.call_later(within_s, settle, place.admitted, False)
+        timer = None if within_s is None else loop.call_later(self._patience_s(within_s), self._decide, place)
         self.look_soon()
         try:
             return await place.admitted
         finally:
             if timer is not None:
                 timer.cancel()
+
+    def _patience_s(self, within_s: float) -> float:
+        """Return how long a caller waits. Its own callback needs time too, which only a thread's turns include."""
+        return within_s if self._is_one_by_one() else max(within_s - PROBE_S, within_s / 2)
+
+    def _decide(self, place: _Place) -> None:
+        """Admit or refuse a caller that can wait no longer."""
+        assert place.admitted is not None
+        if not place.admitted.done():
+            place.is_due = True
+            place.admitted.set_result(self._admit(place))
+            self.look_soon()
 
     def _admit(self, place: _Place) -> bool:
         """Reserve room for the release if there is any. Two requests for one session share theirs."""
@@ -331,21 +324,17 @@ class ReleaseWindow:
         if self._is_blocked():
             return False
         # The smallest window is for new callers, because one that has waited may have almost no time left.
-        fits_smallest = place.admitted is None and self._ahead < WINDOW_MIN and not self._is_one_by_one()
-        if not fits_smallest and self._now_s() + self._expected_s() > place.until_s:
+        if place.admitted is None and self._open < WINDOW_MIN and not self._is_one_by_one():
+            return True
+        hanging = self._hanging()
+        ahead = self._open - hanging
+        if ahead and self._now_s() + (ahead + 1) * self._turn_s() > place.until_s:
             return False
+        if place.is_due and hanging and ahead < WINDOW_MIN:  # Only a few at a time, because this may still be a queue.
+            return True
         # A drain keeps the window full, and a single caller should not wait for that.
         is_only_caller = not self._running_for_callers and not self._reserved
-        return self._open < self._size_for_callers() + is_only_caller
-
-    def _size_for_callers(self) -> int:
-        """Return the size, with extra places for the releases that hang.
-
-        In a silence without a sign of a queue, all of them may hang. Only a later one can show that, so they double.
-        """
-        may_all_hang = self._is_silent() and not self._queue_turn_s and not self._is_one_by_one()
-        size = 2 * self._running if may_all_hang else self.size + self._hanging
-        return max(self.size, min(size, self._size_max))
+        return (ahead if self._is_recent(self._timed_out_s) else self._open) < self.size + is_only_caller
 
     def look_soon(self) -> None:
         """Check in the next iteration whether those that wait have room."""
@@ -359,7 +348,6 @@ class ReleaseWindow:
         if self._later_look is not None:
             self._later_look.cancel()
         self._drop_idle_reservations()
-        self._set_aside_hanging()
         for _ in range(throttle.THROTTLE_STARTS_MAX):
             # The callback that blocks may be waiting for a stop or a drain, whose releases then have another thread.
             line = (self._others or self._callers) if self._is_blocked() else (self._callers or self._others)

@@ -112,7 +112,7 @@ STOP_MUTANTS: dict[str, Defect] = {
     "hanging-releases-fill-the-window": Defect(
         "A release that hangs keeps its place, so that healthy clients are refused.",
         "stops",
-        edit(ReleaseWindow._size_for_callers, "2 * self._running if may_all_hang else self.size + self._hanging", "0"),
+        edit(ReleaseWindow._hanging, "self._is_one_by_one() or self._is_recent(self._slow_s)", "True"),
     ),
     "hand-over-needs-no-room": Defect(
         "A hand-over ends its handle, although its callback cannot finish before the request's deadline.",

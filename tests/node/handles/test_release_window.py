@@ -10,6 +10,7 @@ import uvloop
 from raftstore import WorkerHost
 from raftstore.host.dispatch import RELEASE_MAX_S
 from raftstore.host.release_window import (
+    GROWTH_MAX,
     LATE_S,
     PROBE_S,
     QUEUE_S,
@@ -33,6 +34,7 @@ class Program:
         self._connections = asyncio.Semaphore(connections) if connections else nullcontext()
         self.longest_wait_s = 0
         self.begun = []
+        self.created_s = self.latest_end_s = time.monotonic()
 
     async def release(self, session_id, takes_s, within_s=None):
         async with self.window.room(session_id, within_s) as has_room:
@@ -43,6 +45,15 @@ class Program:
                     async with self._connections:
                         self.longest_wait_s = max(self.longest_wait_s, time.monotonic() - begun_s)
                         await asyncio.sleep(takes_s)
+                self.latest_end_s = time.monotonic()
+            return has_room
+
+    async def bypass(self, session_id, within_s):
+        """Release a session whose callback is quick, and needs no connection."""
+        async with self.window.room(session_id, within_s) as has_room:
+            if has_room:
+                with self.window.measuring(session_id):
+                    await asyncio.sleep(0.06)
             return has_room
 
     async def release_all(self, durations_s):
@@ -118,18 +129,57 @@ async def test_a_caller_is_admitted_although_a_burst_of_callbacks_hangs(hanging)
     await burst
 
 
-@pytest.mark.parametrize("takes_s", [0.4, 0.8])
-async def test_a_queue_that_quick_callbacks_bypass_is_not_taken_for_a_hang(takes_s):
+@pytest.mark.parametrize("within_s", [2, 100])
+@pytest.mark.parametrize("takes_s", [0.4, 0.8, 1.5, 2.5])
+async def test_a_queue_that_quick_callbacks_bypass_is_not_taken_for_a_hang(takes_s, within_s):
+    program = Program(1)
+    callers = (
+        program.release(str(one), takes_s, within_s) if one % 6 else program.bypass(str(one), within_s)
+        for one in range(100)
+    )
+    await asyncio.gather(*callers)
+    assert program.longest_wait_s < (GROWTH_MAX + WINDOW_MIN) * takes_s
+
+
+async def test_a_queue_is_not_forgotten_while_callers_wait_for_it():
     program = Program(1)
 
-    async def bypass(session_id):
-        async with program.window.room(session_id, 100):
-            with program.window.measuring(session_id):
-                await asyncio.sleep(0.06)
+    async def roam(number):
+        await asyncio.sleep(number / 15)
+        await (program.release(str(number), 0.4, 2) if number % 6 else program.bypass(str(number), 2))
 
-    callers = (program.release(str(one), takes_s, 100) if one % 6 else bypass(str(one)) for one in range(100))
-    await asyncio.gather(*callers)
-    assert program.longest_wait_s < 50 * takes_s  # The whole queue has 83 turns.
+    await asyncio.gather(*map(roam, range(100)))
+    assert program.longest_wait_s < LATE_S
+
+
+async def test_one_slow_callback_among_independent_ones_is_not_taken_for_a_queue():
+    program = Program()
+
+    async def roam(number, takes_s):
+        await asyncio.sleep(number / 30)
+        return await program.release(str(number), takes_s, within_s=0.75)
+
+    assert all(await asyncio.gather(*(roam(one, 1.3 if one == 30 else 0.15) for one in range(150))))
+
+
+async def test_a_queue_is_forgotten_after_its_crowd():
+    program = Program(1)
+    await program.release_all([0.4] * 10)
+    await asyncio.sleep(RECENT_S + 0.1)
+    await program.bypass("alone", 1)
+    assert all(await asyncio.gather(*(program.bypass(str(number), 0.5) for number in range(20))))
+
+
+async def test_callbacks_that_run_one_by_one_use_all_of_their_callers_time():
+    program = Program(1, is_one_by_one=True)
+    await asyncio.gather(*(program.release(str(number), 0.01, within_s=1) for number in range(200)))
+    assert program.latest_end_s - program.created_s == pytest.approx(1, abs=0.05)
+
+
+async def test_a_caller_whose_time_is_nearly_over_keeps_its_handle():
+    program = Program()
+    await asyncio.gather(*(program.release(str(number), 0.45, within_s=1) for number in range(100)))
+    assert program.latest_end_s - program.created_s <= 1
 
 
 @pytest.mark.real_clock
