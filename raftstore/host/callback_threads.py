@@ -21,7 +21,7 @@ import os
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, InvalidStateError, ThreadPoolExecutor, wait
 from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass
@@ -139,14 +139,20 @@ class CallbackThreads:
         with self._lock:
             return any(lane.is_awake and time.monotonic() - lane.moved_s >= BLOCKED_S for lane in self._lanes)
 
-    @contextlib.contextmanager
-    def calling(self) -> Iterator[None]:
-        """Wrap a blocking call to the node. If a callback makes it, the callbacks that it needs run on another lane."""
+    def call[T](self, calls: LoopThread, work: Coroutine[object, None, T]) -> T:
+        """Run a call to the node on the loop `calls`, and block until it finishes.
+
+        If a callback makes the call, the callbacks that it needs run on another lane.
+        """
         lane = self._current_lane()
         call = None if lane is None else _Call(lane)
         token = _CALL.set(call)
         try:
-            yield
+            running = calls.submit(work)
+            try:
+                return running.result()
+            finally:
+                running.cancel()  # This thread may have been interrupted, for example by Ctrl-C.
         finally:
             _CALL.reset(token)
             if call is not None:
@@ -202,7 +208,10 @@ class CallbackThreads:
 
     def _current_lane(self) -> _Lane | None:
         thread = threading.current_thread()
-        return next((lane for lane in self._lanes if lane.thread is thread), None)
+        for lane in self._lanes:
+            if lane.thread is thread:
+                return lane
+        return None
 
     def _lane_for_current_call(self) -> _Lane:
         """Return the lane below that of the callback that made the current call, or the first lane if there is none."""

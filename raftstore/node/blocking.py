@@ -116,12 +116,7 @@ class BlockingNode(Unique):
         if not self._calls.is_running:
             work.close()
             raise self._node.not_running()
-        with self._callbacks.calling():
-            call = self._calls.submit(work)
-            try:
-                return call.result()
-            finally:
-                call.cancel()  # This thread may have been interrupted, for example by Ctrl-C, so no one is waiting.
+        return self._callbacks.call(self._calls, work)
 
     def __enter__(self) -> Self:
         self.start()
