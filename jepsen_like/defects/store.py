@@ -8,7 +8,7 @@ from raftstore.audit import verify
 from raftstore.core import lease
 from raftstore.core.core import Core
 from raftstore.core.proposals import Proposals
-from raftstore.node.moves.attach import Attachment
+from raftstore.node.calls.attach import Attachment
 from raftstore.node.requests.admission import Admission
 from raftstore.ownership import records, sweep, transitions
 from raftstore.ownership.machine import Step

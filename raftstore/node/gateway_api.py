@@ -26,7 +26,7 @@ from raftstore.core.lease import LEASE_LAPSED, LoggedLease
 from raftstore.core.peer_exchange import HAND_OVERS_MAX
 from raftstore.errors import InvalidArgument, RaftstoreError, Unavailable
 from raftstore.host.dispatch import RELEASE_MAX_S
-from raftstore.node.moves.attach import Attachment
+from raftstore.node.calls.attach import Attachment
 from raftstore.node.moves.successors import fittest, owner_of
 from raftstore.node.node import Node
 from raftstore.node.requests.scans import living_sessions
@@ -391,8 +391,7 @@ class GatewayApi:
 
     async def fetch(self, session_id: str, binding: Binding) -> None:
         """Bring a session here as `Node.attach` does, even if it has only just arrived at its current owner."""
-        timeout_ms = self.node.config.timing.op_timeout_ms
-        await Attachment(self.priority_node, session_id, binding, None, is_certain=True).run(timeout_ms)
+        await Attachment(self.priority_node, session_id, binding, None, None, is_certain=True).run(self._runtime.driver)
 
     def lock_if_free(self, session_id: str) -> AbstractContextManager[Collection[str]]:
         """Return a context in which an `attach` of the session waits. Its value is empty if one is already running."""

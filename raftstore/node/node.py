@@ -30,13 +30,13 @@ from raftstore.host.dispatch import (
 from raftstore.members import ClusterMap, plain_settings
 from raftstore.members.cluster_ids import checked_cluster_id, no_cluster_yet, require_cluster
 from raftstore.node import cluster_changes, status
+from raftstore.node.calls.attach import Attachment, AttachOptions, is_login_on_low_disk
+from raftstore.node.calls.node_api import NodeApi
 from raftstore.node.disk.backup import Backup
 from raftstore.node.environment import PRODUCTION, Environment
-from raftstore.node.handles.ending import end_session
+from raftstore.node.handles.ending import End
 from raftstore.node.health_port import HealthPort
-from raftstore.node.moves.attach import Attachment, AttachOptions, is_login_on_low_disk
 from raftstore.node.moves.migration import migrate
-from raftstore.node.moves.node_api import NodeApi
 from raftstore.node.moves.successors import placement_of, successors
 from raftstore.node.requests.scans import get_session, peek_session
 from raftstore.node.runtime import Runtime
@@ -339,9 +339,9 @@ class Node(NodeApi, Unique):
             return self._renew_without_shortening(runtime, request)
         if op is ops.attach:
             session_id, binding, nonce, *options = request.fields
-            timeout = self.config.timing.op_timeout_ms if timeout_ms is None else timeout_ms
             caller = self._with_priority() if is_login_on_low_disk(runtime.core, runtime.gateway) else self
-            return Attachment(caller, session_id, Binding(*binding), nonce, AttachOptions(*options)).run(timeout)
+            call = Attachment(caller, session_id, Binding(*binding), nonce, timeout_ms, AttachOptions(*options))
+            return call.run(runtime.driver)
         if request.gives_up and (runtime.application.needs_release() or request.asked_by):
             return self._give_up(runtime, request)  # The program must be notified.
         if request.gives_up and runtime.promises.would_break(request):
@@ -365,7 +365,7 @@ class Node(NodeApi, Unique):
     ) -> bool:
         """Do the same for the HTTP API, whose caller names a life without sending its whole `Session`."""
         registry = self._runtime.registry
-        return await end_session(self, registry, session_id, created_at_ms, reason, timeout_ms, force=force)
+        return await End(self, registry, None, session_id, created_at_ms, reason, timeout_ms, force).run()
 
     async def _check_login(self, session_id: str, binding: Binding, description: str) -> None:
         """Raise Rejected if this node's gateway refuses the login that a connect script wants to attach."""

@@ -10,7 +10,8 @@ from raftstore import Binding, RaftstoreError, SessionState, local_cluster
 from raftstore.manage.status.causes import Condition
 from raftstore.manage.status.remarks import remarks
 from raftstore.manage.status.verdict import verdict
-from raftstore.node.serving.application import CallbackApplication
+from raftstore.node.serving.application import Application, CallbackApplication
+from raftstore.node.serving.departures import Departures
 from raftstore.node.serving.lease_regained import LeaseRegained
 from raftstore.system.clock import SystemClock
 from raftstore.testing.waiting import until
@@ -172,7 +173,8 @@ def runtime_with_a_session(incarnation=INCARNATION):
     application = CallbackApplication(
         runtime, SimpleNamespace(clock=SystemClock(), on_assigned=True, assigned=named.extend)
     )
-    return runtime, LeaseRegained(runtime, application, named.append), named
+    application.handles = Application()
+    return runtime, LeaseRegained(runtime, application, Departures(runtime), named.append), named
 
 
 def comes_back(*, incarnation=INCARNATION, keeps_lease=True):

@@ -18,7 +18,7 @@
                       Releaser.release in raftstore/node/serving/releaser.py
    "close"          A release is open until the owner's replica shows a later version. No timer and no withdrawal closes
                     it. They only make the owner propose `keep`, which raises the version.
-                      HandOvers._look in raftstore/node/moves/hand_over/owner.py
+                      HandOvers._look in raftstore/node/moves/hand_over.py
    "version"        The machine accepts a release only for its version.
                       _taker in raftstore/ownership/transitions.py
    "incarnation"    The machine accepts a release only from the owner's current process. Any process may respond here,
@@ -34,11 +34,11 @@
    "wait"           A process leaves only when its release is closed.
                       Shutdown._give_up_all in raftstore/node/shutdown.py
    "in-hand"        A taker sends the last value that it has got with any later `take` of that version.
-                      Fetch.of_lost_owner in raftstore/node/moves/hand_over/requester.py
+                      Fetch.in_hand in raftstore/node/calls/fetch.py
    "save"           `keep` saves the last value.
-                      HandOvers._keep in raftstore/node/moves/hand_over/owner.py
+                      HandOvers._keep in raftstore/node/moves/hand_over.py
    "purpose"        A release for an `end` goes only to another `end`.
-                      _why_not_shared in raftstore/node/moves/hand_over/owner.py
+                      _why_not_shared in raftstore/node/moves/hand_over.py
    "seen"           A reconnect loses if a proof was spent since its `get`.
                       Reconnect._check_race in raftstore/node/handles/reconnect.py
    "epoch"          Each binding for a new handle raises the epoch.

@@ -13,11 +13,15 @@ from typing import Any
 
 from jepsen_like.history import BINDS
 from jepsen_like.history_values import session_value
+from jepsen_like.sim.callers.call_watch import Ended, watch
 from jepsen_like.sim.cluster.process import Process
 from jepsen_like.sim.cluster.world import World
 from jepsen_like.sim.machine.virtual_time import MS
+from raftstore.core.proposals import Request
 from raftstore.errors import InvalidArgument, OutcomeUnknown, RaftstoreError, Rejected, Unavailable
+from raftstore.node.calls.call import Commit, Wait
 from raftstore.node.node import Node
+from raftstore.ownership import to_session
 from raftstore.protocol import ops
 from raftstore.system.unique import view_of
 from raftstore.types import Binding, OpId, Reason, Session, SessionState, Table
@@ -257,17 +261,25 @@ class SimLoad:
         """
         node = view_of(process.node)
 
-        async def ask(op: ops.Operation, fields: tuple[Any, ...], timeout_ms: int | None) -> Session:
-            if op is ops.attach:
-                return await Node._do(node, op, fields, timeout_ms)
+        def note(op: ops.Operation, fields: tuple[Any, ...]) -> tuple[Taken, Done]:
             asked: dict[str, Any] = {field.name: value for field, value in zip(op.fields, fields, strict=True)}
             binding = asked["binding"]
             asked |= {"binding": None if binding is None else binding.transport_id, "timeout_ms": None}
             asked |= _value_field(asked.pop("value", None))
-            taken, done = self.note_call(process, self.known_as(asked["session_id"]), kind_of(op), asked, rng)
-            return await observe(process, op.name, lambda: process.node._do(op, fields, timeout_ms), taken, done)
+            return self.note_call(process, self.known_as(asked["session_id"]), kind_of(op), asked, rng)
+
+        async def ask(op: ops.Operation, fields: tuple[Any, ...], timeout_ms: int | None) -> Session:
+            if op is ops.attach:
+                return await Node._do(node, op, fields, timeout_ms)
+            return await observe(process, op.name, lambda: process.node._do(op, fields, timeout_ms), *note(op, fields))
+
+        def note_step(wait: Wait) -> Ended | None:
+            if not isinstance(wait, Commit):
+                return None
+            return observe_commit(process, wait.request, *note(wait.request.op, _as_passed(wait.request)))
 
         node._do = ask  # type: ignore[method-assign]
+        vars(node)["on_call"] = [lambda call: watch(call, note_step)]
         return node
 
     def bound(self, process: Process, session: Session) -> None:
@@ -443,27 +455,50 @@ async def observe(process: Process, kind: str, call: Call, taken: Taken | None, 
         process.op_taken[task] = taken
     try:
         session = await call()
-    except Rejected as refusal:
-        outcome = "info" if kind == "migrate" else "fail"
-        done(outcome, str(refusal.reason), refusal.session)
-        raise
-    except Unavailable as refusal:
-        done("info" if kind == "migrate" else "fail", str(refusal.reason), None)
-        raise
-    except OutcomeUnknown as unknown:
-        done("info", str(unknown.reason), None)
-        raise
-    except InvalidArgument as problem:
-        done("fail", f"INVALID_ARGUMENT: {problem.field}", None)
-        raise
-    except asyncio.CancelledError:
-        done("info", "CALLER_LEFT", None)
+    except (Rejected, Unavailable, OutcomeUnknown, InvalidArgument, asyncio.CancelledError) as problem:
+        _report(kind, done, problem)
         raise
     else:
-        done("ok", None, session)
+        _report(kind, done, session)
         return session
     finally:
         process.op_taken.pop(task, None)
+
+
+def observe_commit(process: Process, request: Request, taken: Taken, done: Done) -> Ended:
+    """Do the same for a step of a call, and return what must get its outcome."""
+    process.op_taken[request] = taken
+
+    def ended(outcome: Any) -> None:
+        process.op_taken.pop(request, None)
+        _report(request.op.name, done, outcome if isinstance(outcome, BaseException) else to_session(outcome))
+
+    return ended
+
+
+def _report(kind: str, done: Done, outcome: Session | BaseException) -> None:
+    refused = "info" if kind == "migrate" else "fail"
+    match outcome:
+        case Rejected():
+            done(refused, str(outcome.reason), outcome.session)
+        case Unavailable():
+            done(refused, str(outcome.reason), None)
+        case OutcomeUnknown():
+            done("info", str(outcome.reason), None)
+        case InvalidArgument():
+            done("fail", f"INVALID_ARGUMENT: {outcome.field}", None)
+        case BaseException():
+            done("info", "CALLER_LEFT", None)
+        case _:
+            done("ok", None, outcome)
+
+
+def _as_passed(request: Request) -> tuple[Any, ...]:
+    """Return the request's fields without the default TTL, which its caller has not passed."""
+    op, fields = request.op, request.fields
+    if not op.ttl_at or request.additions != op.adding(ops.LASTING):
+        return fields
+    return (*fields[: op.ttl_at], None, *fields[op.ttl_at + 1 :])
 
 
 def kind_of(op: ops.Operation) -> str:

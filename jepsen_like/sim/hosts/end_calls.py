@@ -14,23 +14,26 @@ from raftstore.ownership import TERMINATED, SessionRecord
 
 def ends_recorded(world: World) -> AbstractContextManager[None]:
     """Add those facts to the event of each call. Each call has its own reason, which leads there."""
-    read = End._read
+    note_first_read = End._note_first_read
 
-    async def read_and_record(self: End, left_ms: int) -> SessionRecord | None:
-        record = await read(self, left_ms)
-        calls = (event["value"] for event in reversed(world.history) if event["f"] == "host_call")
-        call = next(call for call in calls if call.get("ends_with") == self._reason)
+    def record_first_read(self: End, record: SessionRecord | None) -> None:
+        call = _event_of(world, self)
         if call["read"] is None:
-            call["cluster"] = self._runtime.core.raft.cluster_id
+            call["cluster"] = self.runtime.core.raft.cluster_id
             call["read"] = 0 if record is None else record.state_version
             call["was_living"] = record is not None and record.state != TERMINATED
-            fetch: Any = self._fetch
-            fetch._answer_to = partial(_ask, call["asked"], fetch._answer_to)
-        return record
+            fetch: Any = self.fetch
+            fetch.wait = partial(_ask, call["asked"], fetch.wait)
+        note_first_read(self, record)
 
-    return patched(End, "_read", read_and_record)
+    return patched(End, "_note_first_read", record_first_read)
 
 
-def _ask(asked: list[object], ask: Callable[..., Any], request: HandOverRequest, owner: str, left_ms: int) -> Any:
+def _event_of(world: World, end: End) -> Any:
+    calls = (event["value"] for event in reversed(world.history) if event["f"] == "host_call")
+    return next(call for call in calls if call.get("ends_with") == end._reason)
+
+
+def _ask(asked: list[object], wait: Callable[..., None], owner: str, request: HandOverRequest, *more: Any) -> None:
     asked.append([owner, request.deadline_ms, request.number])
-    return ask(request, owner, left_ms)
+    wait(owner, request, *more)

@@ -2,11 +2,11 @@
 
 from typing import Any
 
-from jepsen_like.sim.patching import Defect, Mutant, attribute, several
+from jepsen_like.sim.patching import Defect, Mutant, attribute, edit, several
 from raftstore.errors import OutcomeUnknown, Unavailable
 from raftstore.node import node
-from raftstore.node.moves import attach
-from raftstore.node.moves.attach import Attachment
+from raftstore.node.calls import attach
+from raftstore.node.calls.attach import Attachment
 from raftstore.node.requests.session_locks import SessionLocks
 from raftstore.node.runtime import Runtime
 from raftstore.ownership import transitions
@@ -47,20 +47,21 @@ def _never_fresh(original: Any) -> Any:
 
 
 def _loser_in_doubt(original: Any) -> Any:
-    def may_refuse(self: Any, refusal: Any) -> bool:
-        return refusal.reason is not Reason.OWNERSHIP_CONFLICT and bool(original(self, refusal))
+    def error_for(self: Any, problem: Any) -> Any:
+        self.has_begun |= problem.reason is Reason.OWNERSHIP_CONFLICT
+        return original(self, problem)
 
-    return may_refuse
+    return error_for
 
 
 def _always_the_deadline(original: Any) -> Any:
     """Every failure without the cluster's decision is blamed on the deadline."""
 
-    async def run(self: Any, timeout_ms: int) -> Any:
+    async def run(self: Any, driver: Any) -> Any:
         try:
-            return await original(self, timeout_ms)
+            return await original(self, driver)
         except OutcomeUnknown, Unavailable:
-            raise OutcomeUnknown(self._runtime.op_id(0), Reason.DEADLINE_PASSED, self._session_id) from None
+            raise OutcomeUnknown(self.runtime.op_id(0), Reason.DEADLINE_PASSED, self.session_id) from None
 
     return run
 
@@ -84,7 +85,7 @@ ATTACH_MUTANTS: dict[str, Defect] = {
         "A call takes over a session with the policy `terminate` before the sweep has terminated it.",
         "attach_rules",
         several(
-            attribute(Attachment, "_take", _any_policy),
+            attribute(Attachment, "why_too_early", _any_policy),
             attribute(transitions, "ended_with_owner", lambda _: lambda machine, record, now_ms: False),
         ),
     ),
@@ -111,7 +112,7 @@ ATTACH_MUTANTS: dict[str, Defect] = {
     "loser-left-in-doubt": Defect(
         "The loser of a race gets `OutcomeUnknown`, although it had no effect.",
         "attach_rules",
-        attribute(Attachment, "_may_refuse", _loser_in_doubt),
+        attribute(Attachment, "error_for", _loser_in_doubt),
     ),
     "repetition-called-a-replay": Defect(
         "The owner refuses the last nonce, although the binding is the same.",
@@ -126,7 +127,7 @@ ATTACH_MUTANTS: dict[str, Defect] = {
     "used-nonce-goes-on": Defect(
         "A call continues after its nonce has been consumed.",
         "attach_rules",
-        attribute(Attachment, "_check", lambda _: lambda self, record: self._check_life(record)),
+        edit(Attachment.check, "if record is not None:", "if record is not None and not self._was_fresh:"),
     ),
     "deadline-always-blamed": Defect(
         "A call reports `DEADLINE_PASSED` before its deadline.",

@@ -4,13 +4,12 @@ from typing import Any
 
 from jepsen_like.sim.patching import Defect, attribute, edit, several
 from raftstore.core.hand_over_messages import Released
+from raftstore.node.calls.fetch import Fetch
 from raftstore.node.handles.reconciler import Reconciler
 from raftstore.node.handles.reconnect import Reconnect
 from raftstore.node.handles.writes import HandleWrites
-from raftstore.node.moves.claim import Claim
-from raftstore.node.moves.hand_over import owner
-from raftstore.node.moves.hand_over.owner import HandOvers
-from raftstore.node.moves.hand_over.requester import Fetch
+from raftstore.node.moves import hand_over as owner
+from raftstore.node.moves.hand_over import HandOvers
 from raftstore.node.serving.departures import Departures
 from raftstore.node.serving.releaser import Releaser
 from raftstore.ownership import transitions
@@ -29,12 +28,12 @@ def _responds_first(original: Any) -> Any:
 
 
 def _reuses_its_release(original: Any) -> Any:
-    async def release_of(self: Any, record: Any) -> Any:
-        if self._fetch._release is not None:
-            return self._fetch._release._replace(version=record.state_version)
-        return await original(self, record)
+    def in_hand(self: Any, record: Any) -> Any:
+        if self._release is not None:
+            return self._release._replace(version=record.state_version)
+        return original(self, record)
 
-    return release_of
+    return in_hand
 
 
 async def _does_not_wait(self: Any, hand_overs: Any) -> None:
@@ -60,7 +59,7 @@ HAND_OVER_MUTANTS: dict[str, Defect] = {
     "take-for-another-version": Defect(
         "A node whose `take` came too late uses the same release for the session's current version.",
         "dual_owner or two_gateways or handles",
-        attribute(Claim, "_release_of", _reuses_its_release),
+        attribute(Fetch, "in_hand", _reuses_its_release),
     ),
     "unjoined-process-releases": Defect(
         "A process that has not joined yet releases its predecessor's session, and the machine believes it.",
@@ -108,7 +107,7 @@ HAND_OVER_MUTANTS: dict[str, Defect] = {
     "timed-out-call-withdraws": Defect(
         "An owner serves a client again after each call that was too short, so that no retry moves it.",
         "open_release",
-        edit(Claim.run, "not self._is_out_of_time()", "True"),
+        edit(Fetch.finish, "not time.is_nearly_over", "True"),
     ),
     "end-stops-renewing": Defect(
         "A session is renewed only during the release for a move, and expires during that for an `end`.",
@@ -118,7 +117,7 @@ HAND_OVER_MUTANTS: dict[str, Defect] = {
     "tokens-take-turns": Defect(
         "An older token evicts a newer one if both reach the same node.",
         "races",
-        edit(Reconnect._check_race, "self._token is None and self._registry", "self._registry"),
+        edit(Reconnect._check_race, "self._token is None and self.registry", "self.registry"),
     ),
     "take-keeps-epoch": Defect(
         "The epoch is not incremented when another node takes a session.",

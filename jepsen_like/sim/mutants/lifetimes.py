@@ -30,7 +30,7 @@ LIFETIME_MUTANTS: dict[str, Defect] = {
     "reconnect-extends-a-deadline": Defect(
         "A reconnect without `ttl_ms` renews a session of any kind.",
         "lifetimes",
-        edit(Reconnect._new_ttl_ms, "renews(self._holder.keep_alive, record) and ", ""),
+        edit(Reconnect._new_ttl_ms, "renews(self.holder.keep_alive, record) and ", ""),
     ),
     "lost-owner-keeps-its-ids": Defect(
         "A login with `replace=False` is refused an id until its TTL ends, however long its owner has been lost.",

@@ -3,9 +3,9 @@
 from typing import Any
 
 from jepsen_like.sim.patching import Defect, attribute, edit
+from raftstore.node.calls.fetch import Fetch
 from raftstore.node.handles.ending import End
 from raftstore.node.handles.reconnect import Reconnect
-from raftstore.node.moves.hand_over.requester import Fetch
 
 
 def _verifies_anew(original: Any) -> Any:
@@ -21,11 +21,12 @@ def _forgets(*names: str) -> Any:
     """Return a wrapper that clears these attributes of a call after each of its attempts."""
 
     def wrap(original: Any) -> Any:
-        async def attempt(self: Any) -> Any:
-            result = await original(self)
-            for name in names:
-                setattr(self, name, None)
-            return result
+        def attempt(self: Any) -> Any:
+            try:
+                return (yield from original(self))
+            finally:
+                for name in names:
+                    setattr(self, name, None)
 
         return attempt
 
@@ -42,7 +43,7 @@ NEXT_ATTEMPT_MUTANTS: dict[str, Defect] = {
         "A call that loses the owner stores the last value of an earlier release over a later save.",
         "handle_values",
         edit(
-            Fetch.of_lost_owner,
+            Fetch.in_hand,
             "self._last_value_of(record.state_version)",
             "self._release and self._release.last_value",
         ),
@@ -50,16 +51,16 @@ NEXT_ATTEMPT_MUTANTS: dict[str, Defect] = {
     "next-take-enters-a-later-life": Defect(
         "A reconnect compares the session's life only before its first attempt.",
         "host_rules",
-        attribute(Reconnect, "_check", _verifies_anew),
+        attribute(Reconnect, "check", _verifies_anew),
     ),
     "next-end-hits-a-later-life": Defect(
         "`end` chooses the life anew in each attempt.",
         "ends",
-        attribute(End, "_attempt", _forgets("_has_read", "_created_at_ms")),
+        attribute(End, "attempt", _forgets("_has_read", "_created_at_ms")),
     ),
     "next-take-forgets-its-race": Defect(
         "A reconnect overlooks a proof that was spent between two of its attempts.",
         "races",
-        attribute(Reconnect, "_attempt", _forgets("_seen")),
+        attribute(Reconnect, "attempt", _forgets("_seen", "_checked_index")),
     ),
 }

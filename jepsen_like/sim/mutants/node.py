@@ -11,19 +11,18 @@ from raftstore.core.lease import ClusterClock
 from raftstore.errors import StorageError
 from raftstore.host import dispatch
 from raftstore.node import runtime
+from raftstore.node.calls.attach import Attachment
 from raftstore.node.disk.persistence import DiskWatch, Persistence
 from raftstore.node.environment import Watchdog
-from raftstore.node.moves.attach import Attachment
 from raftstore.node.node import Node
 from raftstore.node.runtime import Runtime
 from raftstore.node.serving.lease_regained import LeaseRegained
 from raftstore.node.serving.promises import Promises
 from raftstore.node.serving.releaser import Releaser
-from raftstore.ownership import nodes, to_session
+from raftstore.ownership import nodes
 from raftstore.raft.election import Elections
 from raftstore.raft.journal import DiskState, HardenedJournal
 from raftstore.raft.node import HardenedSyncObj
-from raftstore.types import SessionState
 
 
 def _never_notified(original: Any) -> Any:
@@ -107,11 +106,6 @@ def _refuses_large_entries(original: Any) -> Any:
     return append
 
 
-async def _skips_the_owner(self: Any, record: Any) -> Any:
-    """A node serves a newly arrived client without asking the owner of its session."""
-    return to_session(record)._replace(state=SessionState.ATTACHED)
-
-
 def _remembers_the_lost(original: Any) -> Any:
     def fence(self: Any, *reason: str) -> Any:
         lost = original(self, *reason)
@@ -180,7 +174,7 @@ NODE_MUTANTS: dict[str, Defect] = {
     "attached-without-the-owner": Defect(
         "A gateway serves a newly arrived client without asking the session's owner.",
         "two_gateways",
-        attribute(Attachment, "_take", lambda _: _skips_the_owner),
+        edit(Attachment.attempt, "release = self.fetch.in_hand(record)", "return to_session(record)\nrelease = None"),
     ),
     "promise-not-awaited": Defect(
         "A node gives a session away while its `promise` to another process is still valid.",

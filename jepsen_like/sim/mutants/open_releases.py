@@ -1,7 +1,7 @@
 """Defects that keep a release open after a fault."""
 
 from jepsen_like.sim.patching import Defect, edit
-from raftstore.node.moves.hand_over.owner import HandOvers
+from raftstore.node.moves.hand_over import HandOvers
 from raftstore.node.serving.departures import Departures
 
 OPEN_RELEASE_MUTANTS: dict[str, Defect] = {

@@ -12,8 +12,8 @@ from raftstore.hook.gateway import Hook
 from raftstore.hook.logins import Logins
 from raftstore.hook.watch import VpnWatch
 from raftstore.node import node
+from raftstore.node.calls.attach import Attachment
 from raftstore.node.gateway_api import GatewayApi
-from raftstore.node.moves.attach import Attachment
 from raftstore.node.moves.drain import Drain
 from raftstore.node.moves.outages import Outages
 from raftstore.node.requests.scans import usable
@@ -39,9 +39,9 @@ def _forgets_ended(original: Any) -> Any:
 
 
 def _doubt_is_a_refusal(original: Any) -> Any:
-    async def run(self: Any, timeout_ms: int) -> Any:
+    async def run(self: Any, driver: Any) -> Any:
         try:
-            return await original(self, timeout_ms)
+            return await original(self, driver)
         except OutcomeUnknown as unknown:
             raise Unavailable(unknown.reason, "the call has timed out") from None
 

@@ -161,7 +161,7 @@ WORKER_MUTANTS: dict[str, Defect] = {
     "dead-workers-calls-go-on": Defect(
         "A node finishes the running calls of a worker whose connection has ended.",
         "workers",
-        edit(WorkerLink.connection_lost, "OpenCall.cancel", "id"),
+        edit(WorkerLink.connection_lost, "self._cancel_call", "id"),
     ),
     "saves-race-each-other": Defect(
         "A handle's saves do not take turns, so one that is retried overwrites a later one.",

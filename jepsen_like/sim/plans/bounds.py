@@ -61,7 +61,7 @@ HOST_BOUNDS: dict[str, tuple[int, ...]] = {  # more of all kinds, which only see
     "raftstore.node.workers.worker.WORKER_EVENTS_MAX": (1, 2),
     "raftstore.node.workers.queues.WORKER_STARTS_MAX": (1, 2),
     "raftstore.host.slots.CALL_SLOTS_MAX": (1, 4),
-    "raftstore.node.handles.holder.SESSION_CALLS_MAX": (1, 2),
+    "raftstore.node.handles.binding.SESSION_CALLS_MAX": (1, 2),
     "raftstore.system.backlog.SLICE_HANDLES_MAX": (1, 2),
     "raftstore.host.pacing.CALLBACKS_AT_ONCE_MAX": (1, 2),
     "raftstore.node.handles.writes.HANDLE_SAVES_MAX": (1, 2),

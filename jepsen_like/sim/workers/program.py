@@ -67,10 +67,6 @@ class _SimLink(WorkerLink):
         self.callers.have_all_gone = len(self._open) <= backlog.SLICE_HANDLES_MAX  # More take several steps.
         super().connection_lost(exc)
 
-    async def _answer(self, call: OpenCall) -> None:
-        self.callers.note_start(call.request)
-        await super()._answer(call)
-
     def _deadline(self, _request: Message) -> Message:
         answer = super()._deadline(_request)
         if answer["valid_ms"]:
@@ -86,6 +82,8 @@ class _SimLink(WorkerLink):
         if host is not None and host.costs is not None:
             self._process.loop.spend(host.costs.call_ms * MS)
         super()._start(call)
+        if call.driven is not None:
+            self.callers.follow(self._process, call.driven, call.request)
 
     def _check_events_came_first(self) -> None:
         """Check that the new deadline covers no handle that has ended, or whose session has left the owned set."""

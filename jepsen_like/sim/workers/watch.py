@@ -17,7 +17,6 @@ from jepsen_like.sim.cluster.process import Process
 from jepsen_like.sim.cluster.world import World
 from jepsen_like.sim.hosts.arrival_watch import is_behind_full_backlog
 from jepsen_like.sim.hosts.health import HostWatch
-from jepsen_like.sim.workers.gone_callers import check_steps
 from jepsen_like.sim.workers.program import WorkerProgram
 from raftstore.host.handle import WORKER_LOST
 from raftstore.node.handles.entries import HandleEntry
@@ -36,7 +35,6 @@ class WorkerWatch:
 
     def started(self, process: Process) -> None:
         process.on_event.append(partial(self._check_listed, process))
-        check_steps(process)
 
     def _check_listed(self, process: Process) -> None:
         """Check that the node has not taken a session out of its owned set without ending the handle."""

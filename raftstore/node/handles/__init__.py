@@ -5,12 +5,11 @@
 | file | job |
 |---|---|
 | `holder.py` | The calls of one host or worker. |
-| `login.py`, `reconnect.py` | The two calls that bind a session. |
+| `login.py`, `reconnect.py`, `reads.py` | The steps of those calls, which `../calls/driver.py` runs. |
 | `own_reconnects.py` | Lets the reconnects of one node take turns. |
 | `adoption.py` | Binds a session that has arrived without a call. |
-| `binder.py` | The steps that those three share, which end with a handle. |
-| `retry.py`, `backoff.py` | How a call queues, reads, takes its session's lock, and tries again. |
-| `timeouts.py` | Ends a call on time even if the node's loop does not run. |
+| `host_call.py` | What all calls of a host share: what they wait out, and how they ask an owner. |
+| `binding.py` | What the three that bind share: the previous handle goes, and the next one opens. |
 | `recent_connects.py` | When each client last connected, for reads that a worker has held. |
 | `ending.py` | Ends a session from any node. **Explains why no handle is live afterwards.** |
 | `application.py` | What the node asks of handles. |

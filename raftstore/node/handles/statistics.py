@@ -51,10 +51,6 @@ class HostStatistics:
         self.count_instant_get = self.instant_gets["ok"]
         self._numbers_seen: Counter[str] = Counter()  # by outcome, how many `histograms` has accounted for
 
-    def timed(self, call: CallName) -> TimedCall:
-        """Return a context that records the duration and the outcome of its block."""
-        return TimedCall(self, call)
-
     def record(self, call: CallName, problem: BaseException | None, duration_ns: int) -> None:
         """Record a call that has raised `problem`, or has succeeded."""
         outcome = "ok" if problem is None else _outcome_of(problem)
@@ -79,24 +75,6 @@ class HostStatistics:
                 self._numbers_seen[outcome] = number + 1
             calls = sorted(self._calls.items())
             return {f"host_call_seconds:{call}:{outcome}": one.as_dict() for (call, outcome), one in calls}
-
-
-class TimedCall:
-    """The context of one call. It is a class, because `contextmanager` costs several times as much."""
-
-    __slots__ = ("_call", "_started_ns", "_statistics")
-
-    def __init__(self, statistics: HostStatistics, call: CallName) -> None:
-        self._statistics = statistics
-        self._call = call
-
-    def __enter__(self) -> None:
-        self._started_ns = self._statistics.now_ns()
-
-    def __exit__(self, kind: object, problem: BaseException | None, _traceback: object) -> None:
-        # The garbage collector closes an abandoned coroutine at any time, even while this thread holds the lock.
-        if kind is not GeneratorExit:
-            self._statistics.record(self._call, problem, self._statistics.now_ns() - self._started_ns)
 
 
 def _outcome_of(problem: BaseException) -> str:

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
 from raftstore.errors import Rejected, Unavailable
-from raftstore.node.handles.timeouts import CallTime
+from raftstore.node.calls.call_time import CallTime
 from raftstore.system.bridge import settle
 from raftstore.system.tasks import TaskSet
 from raftstore.types import Reason

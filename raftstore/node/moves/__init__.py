@@ -4,9 +4,8 @@
 |---|---|---|
 | a caller says so | `migration.py` | |
 | its node is drained | `drain.py`, `bulk_moves.py` | |
-| its client has arrived elsewhere | `hand_over/owner.py` | `attach.py`, on `claim.py` and `hand_over/requester.py` |
+| its client has arrived elsewhere | `hand_over.py` | a call (`../calls/`) |
 | its node is lost | | `takeover.py`, which waits as `outages.py` says |
 
-`successors.py` chooses the nodes that receive sessions, and `node_api.py` declares what procedures need from `Node`.
-The login and the reconnect of a host also build on `claim.py`, but are in `raftstore/node/handles/`.
+`successors.py` chooses the nodes that receive sessions.
 """

@@ -78,26 +78,31 @@ def swept(runtime: Admission, session_id: str) -> SessionRecord | None:
 
 
 def peek_session(runtime: Admission, session_id: str) -> Session | None:
-    """Return the session from any thread, or None if only `get_session` on the node's loop can answer.
+    """Return the session from any thread, or None if only `read_session` on the node's loop can answer.
 
     Another thread can see an entry half applied. An owner may look lost then, although the entry gives it a lease.
     """
     machine = runtime.machine
     record = machine.sessions.get(session_id)
     if record is None:
-        raise _missing(runtime, session_id)
+        raise why_missing(runtime, session_id)
     return None if ended_with_owner(machine, record, machine.clock_ms) else _as_read(record)
 
 
-async def get_session(runtime: Admission, session_id: str) -> Session:
-    """Return the session from this replica. This is a coroutine only so that it can run on the node's loop.
+def read_session(runtime: Admission, session_id: str) -> Session:
+    """Return the session from this replica. Call this on the node's loop.
 
     Raises Rejected (SESSION_NOT_FOUND) if there is none, or Unavailable if this node cannot know that yet.
     """
     record = swept(runtime, session_id)
     if record is None:
-        raise _missing(runtime, session_id)
+        raise why_missing(runtime, session_id)
     return _as_read(record)
+
+
+async def get_session(runtime: Admission, session_id: str) -> Session:
+    """Do the same as a coroutine, which a caller on another loop can run on the node's."""
+    return read_session(runtime, session_id)
 
 
 def _as_read(record: SessionRecord) -> Session:
@@ -105,7 +110,8 @@ def _as_read(record: SessionRecord) -> Session:
     return with_value(to_session(record), record.value, spent_proofs(record))
 
 
-def _missing(runtime: Admission, session_id: str) -> Rejected | Unavailable:
+def why_missing(runtime: Admission, session_id: str) -> Rejected | Unavailable:
+    """Return the error for a session that this replica does not have."""
     if not runtime.core.replica.is_joined:
         detail = f"{runtime.node_id} has not caught up since it started, so it does not know whether the session exists"
         return Unavailable(Reason.NO_QUORUM, detail)

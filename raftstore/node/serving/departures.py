@@ -1,7 +1,7 @@
 """What may happen to a session that is leaving this node. Everything that depends on it asks `Departures.allows`.
 
 A departure is one attempt to give a session up, whatever its cause. It is local, so the log does not know of it, and
-`get` still shows the session as it was. `releaser.py` leads it through its phases, and `../moves/hand_over/owner.py`
+`get` still shows the session as it was. `releaser.py` leads it through its phases, and `../moves/hand_over.py`
 through those of a hand-over:
 
     a drain, migration, close or end    QUEUED -> RELEASING -> PROPOSED -> OVER

@@ -27,8 +27,7 @@ drift. Neither a delayed response nor a slow clock can therefore let it act for 
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 
 from raftstore.core.proposals import Answer, Request
 from raftstore.node.requests.admission import Admission
@@ -52,7 +51,7 @@ class Promises:
         # Ordered oldest first. An entry is removed at the latest when a promise is made more than PROMISE_MAX_MS after
         # it.
         self._until_ns: OrderedDict[str, int] = OrderedDict()
-        self._withheld: set[str] = set()  # the sessions that are about to get a handle
+        self.withheld: set[str] = set()  # the sessions that get no promise, because a call is opening their handle
         self.has_handle: Callable[[str], bool] = lambda session_id: False
         self.is_unreleased: Callable[[str], bool] = lambda session_id: False  # whether a handle may still pass traffic
 
@@ -63,7 +62,7 @@ class Promises:
         """
         owned_epoch = self._runtime.owned.epoch(session_id) if self._runtime.is_open else None
         owns = owned_epoch is not None and epoch in (None, owned_epoch)
-        if for_ms and (session_id in self._withheld or self.has_handle(session_id)):
+        if for_ms and (session_id in self.withheld or self.has_handle(session_id)):
             owns = False
         is_promised = owns and not self.is_unreleased(session_id)
         return {"owns": owns, "epoch": owned_epoch, "valid_ms": self._keep_ms(session_id, for_ms) if is_promised else 0}
@@ -92,15 +91,6 @@ class Promises:
     def is_running(self, session_id: str) -> bool:
         """Return whether a promise for this session has not expired yet."""
         return session_id in self._until_ns and self._runtime.clock.now_ns() < self._until_ns[session_id]
-
-    @contextmanager
-    def withheld(self, session_id: str) -> Iterator[None]:
-        """Make no promise for the session during the block, which opens its handle. The caller has its lock."""
-        self._withheld.add(session_id)
-        try:
-            yield
-        finally:
-            self._withheld.discard(session_id)
 
     async def outlast(self, session_id: str, until_ns: int) -> None:
         """Return when the promises for a withheld session have expired, or at `until_ns` if that is sooner."""

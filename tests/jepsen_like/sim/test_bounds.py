@@ -124,7 +124,7 @@ def test_no_entry_is_stale():
 @pytest.mark.plain
 def test_a_small_bound_reaches_the_modules_that_import_it():
     name = "raftstore.core.peer_exchange.HAND_OVERS_MAX"
-    user = import_module("raftstore.node.moves.hand_over.owner")
+    user = import_module("raftstore.node.moves.hand_over")
     usual = user.HAND_OVERS_MAX
     with small_bounds({name: 3}):
         assert user.HAND_OVERS_MAX == 3

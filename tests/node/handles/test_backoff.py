@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftstore.node.handles.backoff import _PREDECESSOR
+from raftstore.node.calls.backoff import _PREDECESSOR
 from tests.node.handles.rig import PATIENCE_MS, servers
 
 pytestmark = pytest.mark.usefixtures("without_tls")

@@ -72,7 +72,7 @@ async def test_a_drain_has_all_its_releases_in_flight_together():
 
 async def test_a_takeover_begins_few_arrivals_in_each_iteration(monkeypatch):
     begun = Iterations()
-    begun.count_calls(monkeypatch, Adoption, "run")
+    begun.count_calls(monkeypatch, Adoption, "attempt")
     settings = {"timing": SHORT_LEASE, "takeover": "auto"}
     async with servers(settings=settings, reaches_clients=True) as (lost, drained, survivor):
         await drained.node.drain()

@@ -7,9 +7,13 @@ from contextlib import ExitStack, asynccontextmanager
 import pytest
 
 from raftstore import BlockingWorkerHost, OutcomeUnknown, SessionState
+from raftstore.node.calls.call import Read
+from raftstore.node.handles.ending import End
+from raftstore.node.handles.reads import CatchUp, Get
 from raftstore.node.workers.link import WorkerLink
 from raftstore.protocol import ops
 from raftstore.testing.waiting import until, wait_until
+from tests.node.call_steps import before
 from tests.node.handles.bare_worker import bare
 from tests.node.handles.held_commits import held
 from tests.node.handles.rig import PATIENCE_MS, address, has_value, is_in_state, paused, servers, socket_of
@@ -138,8 +142,8 @@ async def test_each_request_gets_one_response(op, is_running, monkeypatch):
     async def never(*_, **__):
         await asyncio.Event().wait()
 
-    for name in ("get", "list_page", "end"):
-        monkeypatch.setattr(f"raftstore.node.workers.worker.RemoteWorker.{name}", never)
+    for kind in (Get, CatchUp, End):
+        before(monkeypatch, kind, Read, never)
     async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:
         worker.tell(op, id=7, **{} if op == "sessions" else {"session_id": "alice"})
         if is_running:

@@ -5,9 +5,11 @@ import asyncio
 import pytest
 
 from raftstore import OutcomeUnknown, Reason, SessionState, Unavailable
-from raftstore.node.handles.binder import Binder
+from raftstore.node.calls.call import Call, Commit
+from raftstore.node.handles.login import Login
 from raftstore.protocol import ops
 from raftstore.testing.waiting import until
+from tests.node.call_steps import after
 from tests.node.handles.held_commits import held
 from tests.node.handles.rig import PATIENCE_MS, both_hosts, is_in_state, lose_all, refusal_of, servers
 
@@ -16,8 +18,8 @@ pytestmark = pytest.mark.usefixtures("without_tls")
 
 @both_hosts
 async def test_only_the_login_of_a_known_id_reads(is_worker, monkeypatch):
-    reads, read = [], Binder._read
-    monkeypatch.setattr(Binder, "_read", lambda self, left_ms: reads.append(self._session_id) or read(self, left_ms))
+    reads, read = [], Call.read
+    monkeypatch.setattr(Call, "read", lambda self: reads.append(self.session_id) or read(self))
     async with servers(is_worker=is_worker) as (follower, *_):
         first = await follower.login(value=b"key")
         assert first and first.value == b"key" and not reads
@@ -77,16 +79,12 @@ async def test_a_login_whose_outcome_is_unknown_is_not_repeated_and_its_late_bin
         assert not server.arrived
 
 
-async def test_a_session_that_the_node_loses_before_its_handle_exists_gets_a_live_one():
+async def test_a_session_that_the_node_loses_before_its_handle_exists_gets_a_live_one(monkeypatch):
     async with servers(1) as (server,):
-        writes = server.node._runtime.registry.writes
 
-        async def commit_and_lose(request):
-            del writes.commit
-            bound = await writes.commit(request)
+        async def lose(call):
             lose_all(server)
-            return bound
 
-        writes.commit = commit_and_lose
+        after(monkeypatch, Login, Commit, lose)
         handle = await server.login()
         assert handle and handle.session.state_version == 1

@@ -8,7 +8,7 @@ import pytest
 from raftstore import OutcomeUnknown, RaftstoreError, Reason, SessionState
 from raftstore.core.hand_over_messages import Declined, HandOverRequest, Released
 from raftstore.core.proposals import Request
-from raftstore.node.moves.hand_over import owner
+from raftstore.node.moves import hand_over as owner
 from raftstore.node.serving import releaser
 from raftstore.node.serving.departures import Cause, Phase
 from raftstore.ownership.events import event_as_dict

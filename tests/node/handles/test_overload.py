@@ -9,14 +9,15 @@ import pytest
 from raftstore import Reason, SessionState, Unavailable, WorkerHost
 from raftstore.host import pacing
 from raftstore.host.worker import application
-from raftstore.node.handles.binder import Binder
-from raftstore.node.handles.login import NewLogin
+from raftstore.node.handles.login import Login
+from raftstore.node.handles.reconnect import Reconnect
 from raftstore.node.workers.queues import RequestQueues
 from raftstore.node.workers.worker import RemoteWorker
-from raftstore.protocol import worker_wire
+from raftstore.protocol import ops, worker_wire
 from raftstore.system import backlog
 from raftstore.testing.waiting import until, wait_until
 from tests.node.handles.bare_worker import bare
+from tests.node.handles.held_commits import held
 from tests.node.handles.rig import (
     PATIENCE_MS,
     SHORT_DEADLINE,
@@ -58,7 +59,7 @@ async def test_the_documented_number_of_calls_is_queued_and_a_deadline_goes_firs
 async def test_a_node_starts_only_a_few_calls_in_each_iteration(monkeypatch):
     monkeypatch.setattr("raftstore.node.workers.queues.WORKER_STARTS_MAX", 4)
     started = Iterations()
-    started.count_calls(monkeypatch, NewLogin, "run")
+    started.count_calls(monkeypatch, Login, "attempt")
     async with servers(1, is_worker=True) as (server,), bare(server.node) as worker:
         await bare_logins(worker, 100)
     assert len(started) == 100 and started.largest <= 8
@@ -129,7 +130,7 @@ async def test_a_call_that_waits_for_a_dead_owners_lease_sleeps(monkeypatch):
         first.node.isolate(set(first.node.config.node_ids))
         second.node.isolate({first.id})
         await until(lambda: not second.node._runtime.core.raft.is_connected(first.id))
-        attempts.count_calls(monkeypatch, Binder, "_first_read")
+        attempts.count_calls(monkeypatch, Reconnect, "attempt")
         assert await second.reconnect(counter=1) and not handle
     assert len(attempts) <= 8
 
@@ -283,17 +284,11 @@ async def test_a_host_whose_loop_has_ended_disconnects():
         await host.stop()
 
 
-async def test_an_arrival_that_the_node_refuses_is_offered_again(monkeypatch):
-    refusals, commit = [Unavailable(Reason.OVERLOADED, "for a moment")], Binder._commit
-
-    async def refuse_once(self, request):
-        if refusals:
-            raise refusals.pop()
-        return await commit(self, request)
-
+async def test_an_arrival_that_the_node_refuses_is_offered_again():
     settings = {"sessions": {"freeze_timeout_ms": 600_000}}  # The end of the freeze would cause another offer.
     async with servers(settings=settings, reaches_clients=True) as (first, second, _):
         await first.login()
-        monkeypatch.setattr(Binder, "_commit", refuse_once)
-        await first.node.migrate("alice", expected_version=1, to=second.id)
-        assert await second.arrival() and not refusals
+        with held(second, ops.resume) as commits:
+            await first.node.migrate("alice", expected_version=1, to=second.id)
+            await commits.refuse()
+        assert await second.arrival()

@@ -10,9 +10,11 @@ import pytest
 from raftstore import OutcomeUnknown, Reason, Rejected
 from raftstore.config.timings import TIMINGS
 from raftstore.host.dispatch import RELEASE_MAX_S
+from raftstore.node.calls.call import Lock
 from raftstore.node.handles.reconnect import Reconnect
 from raftstore.protocol import ops
 from raftstore.testing.waiting import until
+from tests.node.call_steps import before
 from tests.node.handles.held_commits import held
 from tests.node.handles.rig import PATIENCE_MS, SHORT_LEASE, address, both_hosts, cut_off, servers
 
@@ -30,7 +32,6 @@ all_proofs = pytest.mark.parametrize("proofs", PROOFS.values(), ids=PROOFS)
 @pytest.fixture
 def waiting_after_read(monkeypatch):
     """Each reconnect waits after its first read, until its node is no longer in `nodes`."""
-    first_read = Reconnect._first_read
 
     class Waiting:
         nodes = frozenset()
@@ -39,13 +40,12 @@ def waiting_after_read(monkeypatch):
         async def have_read(self, *servers):
             await until(lambda: all(server.id in self.readers for server in servers))
 
-    async def read_and_wait(self):
-        await first_read(self)
-        waiting.readers += (self._node.node_id,)
-        await until(lambda: self._node.node_id not in waiting.nodes)
+    async def wait(call):
+        waiting.readers += (call.node.node_id,)
+        await until(lambda: call.node.node_id not in waiting.nodes)
 
     waiting = Waiting()
-    monkeypatch.setattr(Reconnect, "_first_read", read_and_wait)
+    before(monkeypatch, Reconnect, Lock, wait)
     return waiting
 
 
@@ -57,9 +57,7 @@ def slow_requests(server):
     yield requests
     del exchange.ask_hand_over
     for arguments in requests:
-        server.node._call(
-            lambda runtime, its=arguments: runtime.core.run_and_send_soon(lambda: exchange.ask_hand_over(*its))
-        )
+        server.node._call(lambda runtime, its=arguments: exchange.ask_hand_over(*its))
 
 
 async def race(waiting, rivals, proofs):

@@ -54,7 +54,7 @@ async def test_a_login_in_flight_outlasts_a_redial(monkeypatch):
         with monkeypatch.context() as patch:
             patch.setattr(follower.node._runtime.core.exchange, "forward", lambda *_: None)
             login = asyncio.create_task(follower.login())
-            await until(lambda: follower.node._runtime.registry.writes._creates)
+            await until(lambda: follower.node._runtime.driver._logins)
             async with redialing(leader, monkeypatch):
                 await asyncio.sleep(0.2)
         assert await login

@@ -62,7 +62,7 @@ async def test_an_owner_that_declines_is_not_asked_again_with_little_time_left(w
         left_ms.append(asker.request.deadline_ms - node.core.cluster_clock.now_ms())
         return Declined(Reason.SESSION_FROZEN, "it is busy")
 
-    monkeypatch.setattr("raftstore.node.moves.hand_over.owner._why_kept", decline)
+    monkeypatch.setattr("raftstore.node.moves.hand_over._why_kept", decline)
     async with servers() as (owner, other, _):
         handle = await owner.login()
         assert await refusal_of(connect(other, way, timeout_ms=5_000)) is Reason.OWNER_STILL_LIVE

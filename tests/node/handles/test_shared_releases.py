@@ -7,7 +7,7 @@ import pytest
 
 from raftstore import Reason
 from raftstore.core.hand_over_messages import OFFER_MS, HandOverRequest, Released
-from raftstore.node.moves.hand_over import owner as hand_over_owner
+from raftstore.node.moves import hand_over as hand_over_owner
 from raftstore.node.serving.departures import Cause, Phase
 from tests.node.asking import ask_owner
 from tests.node.handles.rig import CALM, servers

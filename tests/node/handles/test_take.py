@@ -8,9 +8,13 @@ import pytest
 
 from raftstore import OutcomeUnknown, Reason, Session, SessionState
 from raftstore.local import LocalNode
+from raftstore.node.calls.call import Commit
+from raftstore.node.handles.login import Login
+from raftstore.node.handles.reconnect import Reconnect
 from raftstore.ownership.events import event_as_dict
 from raftstore.protocol import ops
 from raftstore.testing.waiting import until
+from tests.node.call_steps import before
 from tests.node.handles.held_commits import held
 from tests.node.handles.rig import Server, address, both_hosts, cut_off, is_in_state, refusal_of, servers
 
@@ -95,17 +99,22 @@ async def test_a_take_expects_the_version_after_the_last_save():
 
 
 @pytest.mark.parametrize("op", [ops.take, ops.replace], ids=lambda op: op.name)
-async def test_the_binding_of_a_cancelled_call_is_not_served(op):
+async def test_the_binding_of_a_cancelled_call_is_not_served(op, monkeypatch):
     async with servers() as (old, new, _):
         await first_login(old)
         runtime = new.node._runtime
-        submit = runtime.submit
+        submit, calls = runtime.submit, []
+
+        async def note(call):
+            calls.append(call)
+
+        before(monkeypatch, Login if op is ops.replace else Reconnect, Commit, note)
 
         def submit_and_cancel(ticket):
             submit(ticket)
             if ticket.request.op is op:
                 runtime.core.end_of_inputs()  # It is on its way before the call can withdraw its request.
-                asyncio.get_running_loop().call_soon(asyncio.current_task().cancel)
+                asyncio.get_running_loop().call_soon(runtime.driver.cancel, calls[0], asyncio.CancelledError())
 
         runtime.submit = submit_and_cancel
         await asyncio.wait([asyncio.create_task(new.login() if op is ops.replace else new.reconnect(counter=1))])

@@ -119,7 +119,7 @@ def test_blocking_calls_reach_the_node_in_the_order_of_their_start(tmp_path):
         with paused(node._node):
             for number in range(5):
                 logins.append(threads.submit(host.login, f"s{number}", binding=address(), timeout_ms=PATIENCE_MS))
-                wait_until(lambda: len(bridge._calls) == len(logins))
+                wait_until(lambda: len(bridge._waiting) == len(logins))
         names = [login.result().session_id for login in logins]
         assert list(node._node._runtime.registry.index.live) == names
 

@@ -2,7 +2,7 @@
 
 The owner only *releases* the session: it ends the handle, waits for the application, and responds with the version and
 the last value. It proposes nothing. The other node then *takes* that version with one operation of its own.
-`../../serving/departures.py` has the phases, and says what each of them allows.
+`../serving/departures.py` has the phases, and says what each of them allows.
 
 All possible checks come first, because a release interrupts the client. A request then waits until the application has
 room for the release. In a crowd, one that would not get through before its deadline is therefore refused while its

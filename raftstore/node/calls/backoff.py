@@ -1,4 +1,4 @@
-"""Lets a host's calls sleep until another attempt can have a different result.
+"""Lets calls sleep until another attempt can have a different result.
 
 Thousands of calls may wait for the same thing, such as an election or the end of a dead owner's lease. One timer checks
 each such *blocker* for all of them. Where this node cannot see what a call waits for, such as an owner that is busy
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from raftstore.core.proposals import why_unread
 from raftstore.host import slots
-from raftstore.node.moves.hand_over.requester import lease_left_ms
+from raftstore.node.calls.fetch import lease_left_ms
 from raftstore.node.requests import polling
 from raftstore.node.requests.admission import Admission
 from raftstore.ownership import TERMINATED, SessionRecord
