@@ -136,7 +136,7 @@ class ReleaseWindow:
 
     @property
     def _open(self) -> int:
-        return len(self._reserved) + self._running
+        return len(self._reserved) + len(self._begun_s)
 
     def _is_recent(self, moment_s: float) -> bool:
         return self._now_s() - moment_s <= RECENT_S
@@ -145,7 +145,7 @@ class ReleaseWindow:
         return self._running < self._size_min and not self._is_recent(self._crowded_s)
 
     def _has_probed(self) -> bool:
-        is_silent = self._running >= WINDOW_MIN and self._now_s() - self._changed_s >= PROBE_S - _INSTANT_S
+        is_silent = self._now_s() - self._changed_s >= PROBE_S - _INSTANT_S and self._running >= WINDOW_MIN
         return is_silent and (not self._knows_pace or (self._is_eager and self._running <= FEW_MAX))
 
     def _note_change(self) -> None:
@@ -230,7 +230,7 @@ class ReleaseWindow:
             return
         self._note_change()
         self._reserved.pop(place, None)
-        begun_s = self._now_s()
+        begun_s = self._changed_s
         self._begun_s.append(begun_s)
         self._running_for_callers += place.until_s is not None
         running, finished = self._running, self._finished
@@ -240,14 +240,15 @@ class ReleaseWindow:
             has_failed = False
         finally:
             self._note_change()
+            took_s = self._changed_s - begun_s
             self._begun_s.remove(begun_s)
             self._running_for_callers -= place.until_s is not None
             self._finished += 1
             # It may have overtaken those that are still running only because it did not need their lock.
-            counts_overtaken = self._is_eager and self._now_s() - begun_s >= TRIVIAL_S
+            counts_overtaken = self._is_eager and took_s >= TRIVIAL_S
             together = running if counts_overtaken else min(running, self._finished - finished)
             self._learn(begun_s, together, has_failed=has_failed)
-            self._learn_queue(self._now_s() - begun_s, self._finished - finished, has_failed=has_failed)
+            self._learn_queue(took_s, self._finished - finished, has_failed=has_failed)
             self.look_soon()
 
     def _learn(self, begun_s: float, together: int, *, has_failed: bool) -> None:

@@ -8,7 +8,6 @@ import asyncio
 import heapq
 from collections import deque
 from collections.abc import Callable
-from functools import partial
 from typing import NamedTuple
 
 from raftstore.host import slots
@@ -37,7 +36,7 @@ class RequestQueues:
         self._is_crowded = is_crowded
         self._confirmations: deque[Work] = deque()
         self._writes: deque[Work] = deque()  # those of handles, in the order of their lines
-        self._unstarted: dict[int, int] = {}  # by handle, the writes whose tasks have not run yet
+        self._unstarted: dict[int, int] = {}  # by handle, how many of those writes it has
         self._binds: list[_NewCall] = []  # Both are heaps. Binds go first, for the reason that `Rank` gives.
         self._reads: list[_NewCall] = []
         self._new_calls_added = 0
@@ -46,14 +45,11 @@ class RequestQueues:
 
     def add_confirmation(self, handle: int, confirm: Work) -> None:
         """Queue a `released`. It follows the earlier writes of its handle, because they must still find it."""
-        if handle in self._unstarted:
-            self._writes.append(partial(self._loop.call_soon, confirm))  # A task takes one iteration to start.
-        else:
-            self._confirmations.append(confirm)
+        (self._writes if handle in self._unstarted else self._confirmations).append(confirm)
         self._schedule()
 
     def add_write(self, handle: int, start: Work) -> None:
-        """Queue a save, a close or a logout. Its task must call `note_started`."""
+        """Queue a save, a close or a logout. `start` must take its first step, and call `note_started`."""
         self._unstarted[handle] = self._unstarted.get(handle, 0) + 1
         self._writes.append(start)
         self._schedule()
