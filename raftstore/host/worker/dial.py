@@ -10,10 +10,14 @@ from contextlib import suppress
 import orjson
 
 from raftstore.client.reading import RequestFailed, raise_outcome
+from raftstore.protocol.session_rows import PREFER, PREFER_ROWS
 from raftstore.protocol.worker_wire import WORKER_LINE_BYTES_MAX, WORKER_PATH, WORKER_PROTOCOL
 from raftstore.system.socket_paths import short_path
 
-_REQUEST = f"GET {WORKER_PATH} HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\nUpgrade: {WORKER_PROTOCOL}\r\n\r\n"
+_REQUEST = (
+    f"GET {WORKER_PATH} HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\nUpgrade: {WORKER_PROTOCOL}\r\n"
+    f"{PREFER}: {PREFER_ROWS}\r\n\r\n"
+)
 _END_OF_HEAD = b"\r\n\r\n"
 
 

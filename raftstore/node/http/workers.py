@@ -10,6 +10,7 @@ from raftstore.node.http.answers import invalid
 from raftstore.node.http.roles import asked, caller_of
 from raftstore.node.http.routes import ApiAnswer, Handlers, route
 from raftstore.node.workers.link import WorkerLink
+from raftstore.protocol.session_rows import PREFER, PREFER_ROWS
 from raftstore.protocol.worker_wire import WORKER_PATH, WORKER_PROTOCOL
 from raftstore.system.platform import peer_process_id
 from raftstore.transport.certs import GATEWAY
@@ -53,7 +54,8 @@ class WorkerHandlers(Handlers):
             refusal.headers["Upgrade"] = WORKER_PROTOCOL
             return refusal
         caller = caller_of(request)
-        link = WorkerLink(asked(self._node, request), pid=peer_process_id(request.get_extra_info("socket")))
+        pid = peer_process_id(request.get_extra_info("socket"))
+        link = WorkerLink(asked(self._node, request), pid, lists_rows=request.headers.get(PREFER) == PREFER_ROWS)
         response = web.StreamResponse(status=101, headers=_UPGRADE)
         response.force_close()
         caller.upgrade(link)
