@@ -84,6 +84,15 @@ async def test_a_closed_connection_cancels_its_calls():
         await until(lambda: not handle)
 
 
+async def test_a_cancel_ends_all_calls_with_that_id():
+    async with slow_owner(is_worker=True) as (asked, handle), bare(asked.node) as worker:
+        for _ in range(2):
+            worker.tell("login", id=7, session_id="alice", binding=address()._asdict())
+        await until(lambda: not handle)
+        worker.tell("cancel", id=8, call=7)
+        assert [(await worker.response())["id"] for _ in range(3)] == [7, 7, 8]
+
+
 @pytest.mark.parametrize("op", ["attach", "end"])
 async def test_an_http_caller_that_disconnects_cancels_its_call(op, caplog):
     async with slow_owner() as (asked, handle):
