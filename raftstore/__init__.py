@@ -11,7 +11,7 @@ same handles from a `WorkerHost`.
 #   the state machine     ownership/machine.py, with its rules in ownership/transitions.py
 #   the lease             core/lease.py
 #   a login, a reconnect  node/handles/login.py and reconnect.py, behind the public calls in host/methods.py
-#   the hand-over         node/moves/hand_over/
+#   the hand-over         node/calls/fetch.py asks, and node/moves/hand_over.py answers
 #   the stop              node/shutdown.py
 #   the audit trail       audit/trail.py
 #   `raftstore status`    manage/status/, which cli/status.py prints. Each node answers from node/status.py.

@@ -14,7 +14,7 @@ passes through them in this order:
 `agreement.py` detects nodes whose state has diverged, and `forgotten.py` a leader that lacks committed entries.
 `membership.py` changes the members and the shared settings, and `answer_times.py` rejects timeouts that are too short.
 `levels.py` raises the protocol level, and `leadership.py` decides when a leader transfers leadership. `timers.py` wakes
-the core. `hand_over_messages.py` has only the messages of `node/moves/hand_over/`.
+the core. `hand_over_messages.py` has only the messages of `node/moves/hand_over.py`.
 
 The tests and the simulator run the same code as a real node.
 

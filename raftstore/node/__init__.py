@@ -13,6 +13,7 @@ Each part imports only those below it, even for its annotations:
 | `http/` | the HTTP API, with its metrics |
 | `workers/` | handles for other processes |
 | `handles/` | handles: login, reconnect and release |
+| `calls/` | the driver that runs every call of several steps, and `attach` |
 | `moves/` | how sessions move: hand-over, migration, drain and takeover |
 | `serving/` | who serves them |
 | `requests/` | how requests get in |
