@@ -232,7 +232,7 @@ class Host(Unique):
         without either option, and then save what you derive from the handle's `value`.
         """
         verified = checked_session(session, value, if_unchanged)
-        arguments = all_plain(binding, counter, token, value, ttl_ms, timeout_ms)
+        arguments = (plain(binding), *all_plain(counter, token, value, ttl_ms, timeout_ms))
         handle: SessionHandle = await self._host.reconnect(verified, *arguments)
         return handle
 
@@ -346,7 +346,7 @@ class BlockingHost(Unique, ABC):
     ) -> BlockingSessionHandle:
         """Continue the life that you have verified. See `SessionHost.reconnect`."""
         verified = checked_session(session, value, if_unchanged)
-        arguments = all_plain(binding, counter, token, value, ttl_ms, timeout_ms)
+        arguments = (plain(binding), *all_plain(counter, token, value, ttl_ms, timeout_ms))
         handle: BlockingSessionHandle = self._run(self._host.reconnect(verified, *arguments))
         return handle
 

@@ -30,6 +30,8 @@ def plain[T](value: T) -> T:
 
 def all_plain[*Ts](*values: *Ts) -> tuple[*Ts]:
     """Return `plain` of each value."""
+    if _BUILT_IN.issuperset(map(type, values)):
+        return values
     return cast("tuple[*Ts]", tuple([value if type(value) in _BUILT_IN else plain(value) for value in values]))
 
 

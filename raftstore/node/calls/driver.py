@@ -24,7 +24,7 @@ from raftstore.core.proposals import Answer, Request, Ticket
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
 from raftstore.host.slots import Rank, Slot, Slots
 from raftstore.node.calls.backoff import Backoff
-from raftstore.node.calls.call import Call, Commit, GiveUp, Lock, Other, Pause, Read, Release, Room, Steps, Wait
+from raftstore.node.calls.call import Call, Commit, GiveUp, Lock, Other, Pause, Read, Release, Room, Steps
 from raftstore.node.calls.call_time import NodeSilentError
 from raftstore.node.serving.serving_node import ServingNode
 from raftstore.system.bridge import settle
@@ -45,6 +45,16 @@ class Driver:
         self.backoff = Backoff(runtime)
         self.slots = Slots.for_calls()
         self.slots_by_owner: defaultdict[str, Slots] = defaultdict(Slots.for_hand_overs)
+        self._begin: dict[type, Callable[[Call[Any], Any], bool]] = {
+            Read: self._read,
+            Lock: self._lock,
+            Room: self._room,
+            Release: self._release,
+            Commit: self._commit,
+            GiveUp: self._give_up,
+            Pause: self._pause,
+            Other: self._other,
+        }
         self._due: deque[Call[Any]] = deque()
         self._is_scheduled = False
         self._tasks = TaskSet()
@@ -201,7 +211,7 @@ class Driver:
             while True:
                 wait = steps.throw(outcome) if isinstance(outcome, BaseException) else steps.send(outcome)
                 call.ticket = outcome = None
-                if self._begin(call, wait):
+                if self._begin[type(wait)](call, wait):
                     return
         except StopIteration as end:
             outcome = end.value
@@ -213,50 +223,60 @@ class Driver:
         del outcome  # An error's traceback refers to this frame, and only the collector could free that cycle.
 
     # --- the waits ----------------------------------------------------------------------------------------------------
-    def _begin(self, call: Call[Any], wait: Wait) -> bool:
-        """Begin a wait. Returns False if it is over at once.
+    # Each returns whether the call must wait. It keeps its slot only while it reads or commits, because another node or
+    # program can prolong all other waits.
+    def _read(self, call: Call[Any], _wait: Read) -> bool:
+        if self._runtime.core.may_read_now():
+            return False
+        self._runtime.read(call.time.left_ms, partial(self._resume, call))
+        return True
 
-        A call keeps its slot only while it reads or commits. Another node or program can prolong all other waits.
-        """
-        runtime = self._runtime
-        match wait:
-            case Commit():
-                self._commit(call, wait.request)
-                return True
-            case Lock():
-                call.has_lock = call.has_lock or runtime.session_locks.take_if_free(call.session_id)
-                if call.has_lock:
-                    return False
-                self._start_task(call, self._wait_for_lock(call))
-            case Read():
-                if runtime.core.may_read_now():
-                    return False
-                runtime.read(call.time.left_ms, partial(self._resume, call))
-                return True
-            case Room():
-                room = Slot(wait.slots)
-                call.rooms += (room,)
-                if room.take_if_free(Rank.BIND):
-                    return False
-                self._start_task(call, wait.queue_for(room, call.time.left_ms, Rank.BIND))
-            case Release():
-                call.fetch.wait(wait.owner, wait.request, call.time, partial(self._resume, call))
-            case GiveUp():
-                is_awaited = runtime.application.is_awaited(call.session_id)
-                self._start_task(call, self._give_up(call, wait.request))
-                if not is_awaited:
-                    return True
-            case Pause():
-                self._start_task(call, self._sleep(call, wait.ms, attempts=0))
-            case Other():
-                is_queued = call.slot is None or not call.slot.is_held
-                self._start_task(call, wait.work)
-                if is_queued:
-                    return True
+    def _lock(self, call: Call[Any], _wait: Lock) -> bool:
+        call.has_lock = call.has_lock or self._runtime.session_locks.take_if_free(call.session_id)
+        return not call.has_lock and self._wait_long(call, self._wait_for_lock(call))
+
+    def _room(self, call: Call[Any], wait: Room) -> bool:
+        room = Slot(wait.slots)
+        call.rooms += (room,)
+        if room.take_if_free(Rank.BIND):
+            return False
+        return self._wait_long(call, wait.queue_for(room, call.time.left_ms, Rank.BIND))
+
+    def _release(self, call: Call[Any], wait: Release) -> bool:
+        self._lend_slot(call)
+        call.fetch.wait(wait.owner, wait.request, call.time, partial(self._resume, call))
+        return True
+
+    def _commit(self, call: Call[Any], wait: Commit) -> bool:
+        request = wait.request
+        request.timeout_ms = call.time.left_ms
+        call.ticket = ticket = Ticket(request, partial(self._committed, call))
+        if request.op.creates and not request.is_callers:
+            self._logins[ticket] = None
+        self._runtime.submit(ticket)
+        return True
+
+    def _give_up(self, call: Call[Any], wait: GiveUp) -> bool:
+        if self._runtime.application.is_awaited(call.session_id):
+            self._lend_slot(call)
+        self._start_task(call, self._release_and_commit(call, wait.request))
+        return True
+
+    def _pause(self, call: Call[Any], wait: Pause) -> bool:
+        return self._wait_long(call, self._sleep(call, wait.ms, attempts=0))
+
+    def _other(self, call: Call[Any], wait: Other) -> bool:
+        return self._wait_long(call, wait.work)
+
+    def _wait_long(self, call: Call[Any], work: Awaitable[object]) -> bool:
+        self._lend_slot(call)
+        self._start_task(call, work)
+        return True
+
+    def _lend_slot(self, call: Call[Any]) -> None:
         if call.slot is not None and call.slot.is_held:
             call.slot.give_back()
             call.has_lent_slot = True
-        return True
 
     def _has_slot_again(self, call: Call[Any], outcome: object) -> bool:
         """Take the slot back ahead of new calls. An attempt that has failed needs none."""
@@ -267,14 +287,9 @@ class Driver:
         self._start_task(call, _after(call.slot.take_back(call.time.left_ms), outcome))
         return False
 
-    def _commit(self, call: Call[Any], request: Request) -> None:
-        request.timeout_ms = call.time.left_ms
-        call.ticket = ticket = Ticket(request)
-        if request.op.creates and not request.is_callers:
-            self._logins[ticket] = None
-        self._runtime.submit_for_caller(ticket, partial(self._committed, call, ticket))
-
-    def _committed(self, call: Call[Any], ticket: Ticket, answer: Answer) -> None:
+    def _committed(self, call: Call[Any], answer: Answer) -> None:
+        ticket = call.ticket
+        assert ticket is not None
         ticket.deliver = None
         self._logins.pop(ticket, None)
         if answer.decided and answer.reason is None:
@@ -285,7 +300,7 @@ class Driver:
             call.on_record = problem
         self._resume(call, problem)
 
-    async def _give_up(self, call: Call[Any], request: Request) -> object:
+    async def _release_and_commit(self, call: Call[Any], request: Request) -> object:
         request.timeout_ms = call.time.left_ms
         try:
             return (await self._runtime.give_up(request)).record

@@ -42,7 +42,8 @@ type Deliver = Callable[[HandOverResponse | None], object]
 
 def lease_left_ms(runtime: Admission, owner: str) -> int:
     """Return how long that node may still act for its sessions, by this node's estimate of cluster time."""
-    return may_act_ms(runtime.machine.nodes.get(owner), runtime.core.cluster_clock.now_ms())
+    core = runtime.core
+    return may_act_ms(core.replica.machine.nodes.get(owner), core.cluster_clock.now_ms())
 
 
 def lease_recheck_ms(runtime: Admission, owner: str) -> int:

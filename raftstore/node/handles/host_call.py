@@ -78,9 +78,8 @@ class HostCall[T](Call[T]):
         """
         yield Room(self.registry.driver.slots_by_owner[record.owner], self.queue_for)
         if not lease_left_ms(self.runtime, record.owner):
-            raise Rejected(
-                Reason.OWNER_STILL_LIVE, to_session(record), detail="its owner was lost while the call waited"
-            )
+            detail = "its owner was lost while the call waited"
+            raise Rejected(Reason.OWNER_STILL_LIVE, to_session(record), detail=detail)
         if self._owners_refusal is not None and self._would_only_disconnect():
             raise self._owners_refusal
         try:

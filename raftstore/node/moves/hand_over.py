@@ -58,6 +58,8 @@ KEEP_AGAIN_S = 0.1  # how long an owner waits after a `keep` that has failed, or
 
 _SESSION_AT = FIELDS.index("session_id")
 _INTERRUPTED = Declined(Reason.NODE_STOPPING, "the owner has stopped during the release", has_released=True)
+_RELEASE = Request(ops.release, ("", 0, MOVED))  # A release is never proposed, but admitted like an operation.
+_RELEASE.passes_stop = True
 
 
 class HandOvers:
@@ -134,22 +136,22 @@ class HandOvers:
             if not has_room:
                 detail = f"{runtime.node_id} is still serving the session, because its on_release is busy with others"
                 return Declined(Reason.OVERLOADED, detail, HAND_OVER_AGAIN_MS)
-        with runtime.session_locks.take_free((session_id,)) as taken:
-            if not taken:
-                try:
-                    yield runtime.session_locks.take(session_id, HAND_OVER_LOCK_WAIT_MAX_S, asked.nonce)
-                except TimeoutError:
-                    detail = f"{runtime.node_id} is currently binding or moving the session"
-                    return Declined(Reason.SESSION_FROZEN, detail)
+        locks = runtime.session_locks
+        if not locks.take_if_free(session_id):
+            try:
+                yield locks.wait_for(session_id, HAND_OVER_LOCK_WAIT_MAX_S, asked.nonce)
+            except TimeoutError:
+                return Declined(Reason.SESSION_FROZEN, f"{runtime.node_id} is currently binding or moving the session")
+        try:
             yield from self._release(departure)
+        finally:
+            locks.give_back(session_id)
         return None
 
     def _release(self, departure: Departure) -> Steps[None]:
         """Release the session for those askers that may still have it, and offer it to them."""
         runtime, session_id = self._runtime, departure.session_id
-        request = Request(ops.release, (session_id, 0, MOVED))  # It is never proposed, but admitted like an operation.
-        request.passes_stop = True
-        yield from runtime.releaser.wait_for_turn(departure, request)
+        yield from runtime.releaser.wait_for_turn(departure, _RELEASE)
         for asker in list(departure.askers.values()):
             if asker is not self._just_checked and (refusal := _why_kept(runtime, asker)):
                 del departure.askers[asker.node_id]

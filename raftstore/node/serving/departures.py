@@ -26,7 +26,7 @@ lease lets this node serve a session that another one may still get.
 
 import asyncio
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import Enum, auto
 from itertools import chain
 
@@ -120,13 +120,10 @@ class Asker:
     has_offer: bool = False
 
 
-@dataclass(slots=True, eq=False)
 class Departure:
     """One attempt to give a session up. Only `Departures` changes its phase."""
 
-    session_id: str
-    cause: Cause
-    phase: Phase = Phase.QUEUED
+    phase = Phase.QUEUED
     until_s: float | None = None  # when its caller stops waiting for the program, by the loop's clock
     waiting: tuple[asyncio.Future[None], ...] = ()  # the departures that wait for its next phase
     handle: object = None  # keeps the node's entry of the ended handle, with its last value and its renewals
@@ -134,12 +131,17 @@ class Departure:
     follows_any_write: bool = False  # Otherwise a caller has named the version, and only the release may advance it.
 
     # All nodes that ask for the session share one hand-over. A node's calls take turns, so its newest request counts.
-    askers: dict[str, Asker] = field(default_factory=dict)
+    askers: dict[str, Asker]
     requester: str = ""  # the node that has asked first
     end_reason: str | None = None  # what the handle is told, if the session is handed over only to be ended
     offer: Released | None = None  # the version and the last value that the askers get
     offered_ns: int = 0
     timer: asyncio.TimerHandle | None = None  # ends the phase OFFERED
+
+    def __init__(self, session_id: str, cause: Cause) -> None:
+        self.session_id = session_id
+        self.cause = cause
+        self.askers = {}
 
     @property
     def is_releasing(self) -> bool:
