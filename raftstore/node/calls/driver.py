@@ -211,8 +211,11 @@ class Driver:
             while True:
                 wait = steps.throw(outcome) if isinstance(outcome, BaseException) else steps.send(outcome)
                 call.ticket = outcome = None
-                if self._begin[type(wait)](call, wait):
-                    return
+                try:
+                    if self._begin[type(wait)](call, wait):
+                        return
+                except Exception as problem:
+                    outcome = problem
         except StopIteration as end:
             outcome = end.value
         except (Rejected, Unavailable, OutcomeUnknown) as problem:
