@@ -59,6 +59,7 @@ class Driver:
         self._is_scheduled = False
         self._tasks = TaskSet()
         self._logins: dict[Ticket, None] = {}  # those of new ids that are in flight
+        self._lock_keepers: dict[Call[Any], asyncio.AbstractEventLoop] = {}  # with the loops of their callers
 
     # --- the callers --------------------------------------------------------------------------------------------------
     async def run[T](self, call: Call[T]) -> T:
@@ -67,6 +68,8 @@ class Driver:
         answer: asyncio.Future[object] = loop.create_future()
         if loop is not bridge.loop:
             call.time.watch_silence(partial(settle, answer))
+            if call.keeps_lock:
+                self._lock_keepers[call] = loop
         try:
             outcome = await bridge.ask(partial(self.start, call), _LOOP_ENDED, answer)
         except asyncio.CancelledError as cancellation:
@@ -74,6 +77,8 @@ class Driver:
             raise
         finally:
             call.time.stop_watching()
+            if call.keeps_lock:
+                self._lock_keepers.pop(call, None)
         if outcome is _LOOP_ENDED or isinstance(outcome, NodeSilentError):
             outcome = _without_answer(call, outcome)
             self._cancel_from(loop, call, outcome)
@@ -116,7 +121,14 @@ class Driver:
         call.unlock()
 
     def tick(self) -> None:
-        """End the logins of new ids once the node is cut off. Call this periodically.
+        """End the calls that must not go on. Call this periodically."""
+        self._end_cut_off_logins()
+        for call, loop in self._lock_keepers.copy().items():
+            if loop.is_closed() and self._lock_keepers.pop(call, None):  # Its caller would never give the lock back.
+                self.cancel(call, asyncio.CancelledError())
+
+    def _end_cut_off_logins(self) -> None:
+        """End the logins of new ids once the node is cut off.
 
         They had no read that would have failed. Their clients retry elsewhere, and a login that continued after the
         outage would replace that newer life.
@@ -143,12 +155,13 @@ class Driver:
                 if call.is_last_attempt or (obstacle := call.obstacle_in(refusal)) is None:
                     raise
             call.obstacle = obstacle.with_traceback(None)  # Its frames refer to the call, which would make a cycle.
+            del obstacle  # So would this frame, once it has raised it.
             self._let_go(call)
-            if not (isinstance(obstacle, Rejected) and (call.fetch.must_read_again or call.has_changed())):
+            if not (isinstance(call.obstacle, Rejected) and (call.fetch.must_read_again or call.has_changed())):
                 yield Other(self._sleep(call, call.pause_ms(), attempts))
             call.fetch.must_read_again = False
             if call.time.is_over:
-                raise obstacle
+                raise call.obstacle
             attempts += 1
 
     def _sleep(self, call: Call[Any], for_ms: int | None, attempts: int) -> Awaitable[None]:
@@ -172,10 +185,12 @@ class Driver:
         deliver, call.steps, call.deliver, call.obstacle, call.on_record = call.deliver, None, None, None, None
         call.outcome = call.task = None
         self._let_go(call)
-        call.fetch.finish(call.time)
-        call.note_end(outcome)
         assert deliver is not None
-        deliver(outcome)
+        try:
+            call.fetch.finish(call.time)
+            call.note_end(outcome)
+        finally:
+            deliver(outcome)
 
     # --- the batches --------------------------------------------------------------------------------------------------
     def _resume(self, call: Call[Any], outcome: object) -> None:
@@ -218,10 +233,8 @@ class Driver:
                     outcome = problem
         except StopIteration as end:
             outcome = end.value
-        except (Rejected, Unavailable, OutcomeUnknown) as problem:
-            outcome = call.error_for(problem)
         except (Exception, asyncio.CancelledError) as problem:
-            outcome = problem
+            outcome = _failure(call, steps, problem)
         self._finish(call, outcome)
         del outcome  # An error's traceback refers to this frame, and only the collector could free that cycle.
 
@@ -329,6 +342,15 @@ class Driver:
             self._resume(call, await work)
         except (Exception, asyncio.CancelledError) as problem:
             self._resume(call, problem)
+
+
+def _failure(call: Call[Any], steps: Steps[Any], problem: BaseException) -> BaseException:
+    """Return the error for a call that this problem has ended. A bug in that becomes the error itself."""
+    try:
+        steps.close()  # They are still suspended if their wait has failed to begin.
+        return call.error_for(problem) if isinstance(problem, (Rejected, Unavailable, OutcomeUnknown)) else problem
+    except Exception as bug:
+        return bug
 
 
 async def _after(wait: Awaitable[None], outcome: object) -> object:
