@@ -9,6 +9,7 @@ from raftstore import Reason, Rejected
 from raftstore.node.calls import driver
 from raftstore.node.calls.call import LOCK, Call, Commit
 from raftstore.node.calls.call_time import CallTime
+from raftstore.node.requests.session_locks import SessionLocks
 from raftstore.testing.waiting import until, wait_until
 from tests.node.handles.rig import PATIENCE_MS, address, servers
 from tests.support.garbage import cyclic_garbage
@@ -152,3 +153,26 @@ async def test_an_attach_whose_loop_is_closed_gives_up_its_session_and_its_lock(
         await asyncio.to_thread(begin_and_leave)
         await until(lambda: not node._runtime.session_locks.is_in_use("alice"))
         assert not node.owns("alice")
+
+
+async def test_a_crowd_for_one_lock_is_woken_one_by_one(monkeypatch):
+    tries, try_to_take = [], SessionLocks._try_to_take
+    monkeypatch.setattr(SessionLocks, "_try_to_take", lambda *given: tries.append(1) or try_to_take(*given))
+    async with servers(1) as (server,):
+        await server.login()
+        await asyncio.gather(*(server.host.end("alice", timeout_ms=PATIENCE_MS) for _ in range(40)))
+        assert 40 <= len(tries) <= 3 * 40
+
+
+async def test_a_waiter_that_leaves_passes_its_turn_to_the_highest_nonce():
+    async def take(nonce):
+        async with locks.take("alice", nonce=nonce):
+            order.append(nonce)
+
+    locks, order = SessionLocks(), []
+    with locks.take_free(["alice"]):
+        tasks = [asyncio.create_task(take(nonce)) for nonce in (0, 3, 1, 2)]
+        await asyncio.sleep(0)
+    tasks.pop(1).cancel()
+    await asyncio.wait_for(asyncio.gather(*tasks), PATIENCE_MS / 1_000)
+    assert order == [2, 1, 0] and not locks.is_in_use("alice")

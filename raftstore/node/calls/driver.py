@@ -124,7 +124,8 @@ class Driver:
         """End the calls that must not go on. Call this periodically."""
         self._end_cut_off_logins()
         for call, loop in self._lock_keepers.copy().items():
-            if loop.is_closed() and self._lock_keepers.pop(call, None):  # Its caller would never give the lock back.
+            # Its caller would never give the lock back. One that has returned since the copy must keep its session.
+            if loop.is_closed() and self._lock_keepers.pop(call, None) is not None:
                 self.cancel(call, asyncio.CancelledError())
 
     def _end_cut_off_logins(self) -> None:
