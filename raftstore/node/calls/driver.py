@@ -235,7 +235,7 @@ class Driver:
         except StopIteration as end:
             outcome = end.value
         except (Exception, asyncio.CancelledError) as problem:
-            outcome = _failure(call, steps, problem)
+            outcome = _failure(call, problem)
         self._finish(call, outcome)
         del outcome  # An error's traceback refers to this frame, and only the collector could free that cycle.
 
@@ -345,10 +345,9 @@ class Driver:
             self._resume(call, problem)
 
 
-def _failure(call: Call[Any], steps: Steps[Any], problem: BaseException) -> BaseException:
+def _failure(call: Call[Any], problem: BaseException) -> BaseException:
     """Return the error for a call that this problem has ended. A bug in that becomes the error itself."""
     try:
-        steps.close()  # They are still suspended if their wait has failed to begin.
         return call.error_for(problem) if isinstance(problem, (Rejected, Unavailable, OutcomeUnknown)) else problem
     except Exception as bug:
         return bug
