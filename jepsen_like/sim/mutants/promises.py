@@ -12,11 +12,11 @@ PROMISE_MUTANTS: dict[str, Defect] = {
     "promise-ignores-a-handle": Defect(
         "A node gives a `promise` for a session that has a handle.",
         "promise",
-        edit(Promises.make, "owns and not self.is_unreleased(session_id)", "session_id not in self._withheld"),
+        edit(Promises.make, "owns and not self.is_unreleased(session_id)", "session_id not in self.withheld"),
     ),
     "promises-starve-a-handle": Defect(
         "A node goes on giving promises for a session whose handle waits for the last one.",
         "promise",
-        edit(Promises.make, "session_id in self._withheld or ", ""),
+        edit(Promises.make, "session_id in self.withheld or ", ""),
     ),
 }

@@ -145,7 +145,7 @@ class Call[T](ABC):
         """Return None if this refusal ends the call. Otherwise return what the caller gets if its time ends first."""
 
     def pause_ms(self) -> int | None:
-        """Return the time until the next attempt, or None to wait until it can have another result."""
+        """Return the time until the next attempt if the node cannot see what it waits for, or None to back off."""
         return None
 
     def admit(self) -> None:  # noqa: B027 - most calls are not counted

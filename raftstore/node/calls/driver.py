@@ -33,6 +33,7 @@ from raftstore.system.threads import loop_has_ended
 from raftstore.types import Reason
 
 BATCH_CALLS_MAX = 512  # How many calls advance in one iteration of the node's loop. The others follow in the next.
+LOCKED_SLEEP_MAX_MS = 400  # A call that sleeps with the lock looks this often for one that should go first.
 
 _LOOP_ENDED = object()
 
@@ -159,17 +160,20 @@ class Driver:
             del obstacle  # So would this frame, once it has raised it.
             self._let_go(call)
             if not (isinstance(call.obstacle, Rejected) and (call.fetch.must_read_again or call.has_changed())):
-                yield Other(self._sleep(call, call.pause_ms(), attempts))
+                yield Other(self._sleep(call, attempts))
             call.fetch.must_read_again = False
             if call.time.is_over:
                 raise call.obstacle
             attempts += 1
 
-    def _sleep(self, call: Call[Any], for_ms: int | None, attempts: int) -> Awaitable[None]:
+    def _sleep(self, call: Call[Any], attempts: int) -> Awaitable[None]:
+        """Wait until another attempt can have a different result. One timer watches a blocker for all calls."""
         left_ms, backoff = call.time.left_ms, self.backoff
-        if for_ms is not None:
-            return asyncio.sleep(min(for_ms, left_ms) / 1_000)
         blocker = backoff.blocker_of(call.record()) if call.is_write else backoff.blocker_of_read()
+        if blocker is None and (pause_ms := call.pause_ms()) is not None:
+            return asyncio.sleep(min(pause_ms, left_ms) / 1_000)
+        if call.keeps_lock:
+            left_ms = min(left_ms, LOCKED_SLEEP_MAX_MS)
         return backoff.sleep(call.session_id, blocker, attempts, left_ms)
 
     def _let_go(self, call: Call[Any]) -> None:
@@ -280,7 +284,9 @@ class Driver:
         return True
 
     def _pause(self, call: Call[Any], wait: Pause) -> bool:
-        return self._wait_long(call, self._sleep(call, wait.ms, attempts=0))
+        if wait.ms is None:
+            return self._wait_long(call, self._sleep(call, attempts=0))
+        return self._wait_long(call, asyncio.sleep(min(wait.ms, call.time.left_ms) / 1_000))
 
     def _other(self, call: Call[Any], wait: Other) -> bool:
         return self._wait_long(call, wait.work)
