@@ -233,7 +233,7 @@ def acts_until_ms(node: NodeRecord | None) -> int:
 
 def may_act_ms(node: NodeRecord | None, now_ms: int) -> int:
     """Return how much longer the node, or a previous process of it, may act as an owner."""
-    return max(0, acts_until_ms(node) - now_ms)
+    return 0 if node is None else max(node.lease_until_ms, node.fence_until_ms, now_ms) - now_ms
 
 
 def is_lost(node: NodeRecord | None, now_ms: int) -> bool:

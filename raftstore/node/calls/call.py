@@ -75,7 +75,7 @@ class GiveUp:
 
 @dataclass(slots=True)
 class Room:
-    """Wait for one of these slots, and keep it until `Call.leave_rooms`, or the end of the attempt."""
+    """Wait for one of these slots, and keep it until `Call.leave_rooms`. The result is true if it had to queue."""
 
     slots: Slots
     queue_for: QueueFor

@@ -261,7 +261,7 @@ class Driver:
         call.rooms += (room,)
         if room.take_if_free(Rank.BIND):
             return False
-        return self._wait_long(call, wait.queue_for(room, call.time.left_ms, Rank.BIND))
+        return self._wait_long(call, _after(wait.queue_for(room, call.time.left_ms, Rank.BIND), True))
 
     def _release(self, call: Call[Any], wait: Release) -> bool:
         self._lend_slot(call)

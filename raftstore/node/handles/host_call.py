@@ -76,8 +76,8 @@ class HostCall[T](Call[T]):
 
         A veto gives the same error as at the owner, because a client that is sent there would be refused again.
         """
-        yield Room(self.registry.driver.slots_by_owner[record.owner], self.queue_for)
-        if not lease_left_ms(self.runtime, record.owner):
+        has_queued = yield Room(self.registry.driver.slots_by_owner[record.owner], self.queue_for)
+        if has_queued and not lease_left_ms(self.runtime, record.owner):
             detail = "its owner was lost while the call waited"
             raise Rejected(Reason.OWNER_STILL_LIVE, to_session(record), detail=detail)
         if self._owners_refusal is not None and self._would_only_disconnect():

@@ -185,11 +185,13 @@ class HandOvers:
         assert offer is not None
         record = self._runtime.machine.sessions[departure.session_id]
         value = (record.value or b"") if offer.last_value is None else offer.last_value
+        has_taker = False
         for asker in departure.askers.values():
             if not asker.has_offer and asker.request.expected_value in (None, value):
                 asker.has_offer = True
                 asker.respond(offer)
-        if any(asker.has_offer for asker in departure.askers.values()):
+            has_taker |= asker.has_offer
+        if has_taker:
             self._set_timer(departure, record.expires_at_ms)
         else:
             self._begin_keeping(departure)
@@ -279,14 +281,14 @@ def _time_for_release_s(runtime: ServingNode, asked: HandOverRequest) -> float:
 def _why_kept(runtime: ServingNode, asker: Asker) -> Declined | None:
     """Return why this node keeps the session without disturbing its client, or None."""
     asked, me, now_ms = asker.request, runtime.node_id, runtime.core.cluster_clock.now_ms()
-    unclaimed = unclaimed_session(runtime, asked.session_id)
-    record = unclaimed or usable(runtime, asked.session_id)
+    movable = usable(runtime, asked.session_id)
+    record = movable or unclaimed_session(runtime, asked.session_id)
     if record is None or asked.owned_since not in (None, record.owned_since):
         return Declined(Reason.SESSION_FROZEN, f"{me} does not have the session, or is moving it")
     if stale := why_stale(record, asked.nonce, None):
         return Declined(stale)
     is_proven = asked.is_certain or (asked.nonce, asked.spent_proofs) != (None, None)
-    if not is_proven and not unclaimed and (stays_ms := runtime.core.stays_ms(record)):
+    if not is_proven and movable and (stays_ms := runtime.core.stays_ms(record)):
         return Declined(Reason.OWNERSHIP_CONFLICT, f"the session has just moved to {me}", stays_ms)
     if asked.end_reason is None and not runtime.is_node_live(asker.node_id):
         return Declined(Reason.NODE_NOT_LIVE, f"{asker.node_id} is not accepting sessions", HAND_OVER_AGAIN_MS)

@@ -27,7 +27,7 @@ lease lets this node serve a session that another one may still get.
 import asyncio
 from collections.abc import Iterator
 from dataclasses import dataclass
-from enum import Enum, auto
+from enum import Enum, IntEnum, auto
 from itertools import chain
 
 from raftstore.core.hand_over_messages import HandOverRequest, Released
@@ -54,7 +54,7 @@ class Cause(Enum):
     STOP = auto()
 
 
-class Phase(Enum):
+class Phase(IntEnum):
     """How far a departure has come."""
 
     QUEUED = auto()  # It waits for its turn, or for the program to have room. The client notices nothing yet.
@@ -226,7 +226,7 @@ class Departures:
 
     def advance(self, departure: Departure, phase: Phase) -> None:
         """Enter the next phase, and wake those that wait for it."""
-        assert phase in NEXT[departure.phase], f"{departure.phase} cannot become {phase}"
+        assert phase in NEXT[departure.phase], f"{departure.phase.name} cannot become {phase.name}"
         departure.phase = phase
         for waiter in departure.waiting:
             settle(waiter, None)

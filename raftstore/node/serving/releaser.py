@@ -23,7 +23,7 @@ those of the release, so it still guards against all others. These writes change
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial
 from typing import cast
@@ -244,14 +244,17 @@ class Releaser:
     async def _wait_for_program(self, departure: Departure) -> bool:
         session_id, cause = departure.session_id, departure.cause
         is_background = cause in (Cause.DRAIN, Cause.STOP)
+        timeout = None if departure.until_s is None else asyncio.timeout_at(departure.until_s)
         with _current.set((self._runtime, departure)):
             try:
-                async with asyncio.timeout_at(departure.until_s) as timeout:
+                async with timeout or nullcontext():
                     return await self._application.release(
                         session_id, is_background=is_background, lends=cause is Cause.HAND_OVER
                     )
             except Exception as problem:
-                raise (self._held_up() if timeout.expired() else self.failure(session_id, problem)) from None
+                raise (
+                    self._held_up() if timeout and timeout.expired() else self.failure(session_id, problem)
+                ) from None
 
     async def _wait_for_writes(self, departure: Departure) -> None:
         with suppress(TimeoutError):

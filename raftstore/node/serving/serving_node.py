@@ -73,14 +73,15 @@ class ServingNode(Admission):
 
         A worker or a gateway without a gate may still be serving it. Never raises.
         """
-        is_taking = ticket.request.op.takes and not ticket.request.is_released
-        refusal = why_held(self, ticket.request) if is_taking and not why_not_taken(self.core, ticket.request) else None
-        if ticket.request.gives_up and self.promises.would_break(ticket.request):
+        request = ticket.request
+        is_taking = request.op.takes and not request.is_released
+        refusal = why_held(self, request) if is_taking and not why_not_taken(self.core, request) else None
+        if request.gives_up and self.promises.would_break(request):
             refusal = PROMISED
         refusal = (
-            self.departures.why_refused(ticket.request)
-            or self.application.handles.why_refused(ticket.request)
-            or self.kept_values.why_refused(ticket.request)
+            self.departures.why_refused(request)
+            or self.application.handles.why_refused(request)
+            or self.kept_values.why_refused(request)
             or refusal
         )
         if refusal is not None:
@@ -88,9 +89,9 @@ class ServingNode(Admission):
             self.count_refusal(refusal.reason)
             ticket.answered(refusal)
             return
-        if ticket.request.op.is_write:
+        if request.op.is_write:
             self.departures.note_write(ticket)
-        if ticket.request.is_in_release and self.saves_while_stopping():
+        if request.is_in_release and self.saves_while_stopping():
             self.core.submit(ticket)
         else:
             super().submit(ticket)
