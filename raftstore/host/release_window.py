@@ -142,7 +142,7 @@ class ReleaseWindow:
         return self._now_s() - moment_s <= RECENT_S
 
     def _is_stale(self) -> bool:
-        return self._running < self._size_min and not self._is_recent(self._crowded_s)
+        return not self._is_recent(self._crowded_s) and self._running < self._size_min
 
     def _has_probed(self) -> bool:
         is_silent = self._now_s() - self._changed_s >= PROBE_S - _INSTANT_S and self._running >= WINDOW_MIN
@@ -194,7 +194,7 @@ class ReleaseWindow:
 
     def _learn_queue(self, took_s: float, ended: int, *, has_failed: bool) -> None:
         """Keep what a release has shown of a queue or a hang. With this one, `ended` releases ended in its time."""
-        now_s = self._now_s()
+        now_s = self._changed_s
         # Without a veto, only its duration shows that a callback has timed out.
         if -_TIMER_SLACK_S <= took_s - dispatch.RELEASE_MAX_S <= TIMEOUT_HEARD_S:
             self._timed_out_s = now_s
@@ -252,7 +252,7 @@ class ReleaseWindow:
             self.look_soon()
 
     def _learn(self, begun_s: float, together: int, *, has_failed: bool) -> None:
-        now_s = self._now_s()
+        now_s = self._changed_s
         took_s = now_s - begun_s
         has_timed_out = has_failed and took_s > dispatch.RELEASE_MAX_S / 2
         if self._is_one_by_one():

@@ -187,8 +187,8 @@ class Driver:
             call.unlock()
 
     def _finish(self, call: Call[Any], outcome: object) -> None:
-        deliver, call.steps, call.deliver, call.obstacle, call.on_record = call.deliver, None, None, None, None
-        call.outcome = call.task = None
+        deliver = call.deliver
+        call.steps = call.deliver = call.obstacle = call.on_record = call.outcome = call.task = None
         self._let_go(call)
         assert deliver is not None
         try:

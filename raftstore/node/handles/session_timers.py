@@ -33,10 +33,12 @@ class SessionTimers:
 
     def set(self, session_id: str, due_ns: int) -> None:
         """Start the session's timer, in place of any earlier one. It never fires before this call returns."""
-        self.cancel(session_id)
+        if session_id in self._timers:
+            self.cancel(session_id)
         timer = self._timers[session_id] = (due_ns, session_id)
         heapq.heappush(self._heap, timer)
-        self._plan_wake_up()
+        if self._wake_up is None or due_ns < self._wake_up_ns:
+            self._plan_wake_up()
 
     def cancel(self, session_id: str) -> None:
         """Drop the session's timer, if it has one."""

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from raftstore.host import slots
+from raftstore.node.calls.call_time import CallTime
 from raftstore.system import backlog
 from raftstore.system.clock import Clock
 
@@ -60,9 +61,9 @@ class RequestQueues:
         if not self._unstarted[handle]:
             del self._unstarted[handle]
 
-    def add_new_call(self, timeout_ms: int, start: Work, refuse: Work, *, is_read: bool) -> None:
+    def add_new_call(self, time: CallTime, start: Work, refuse: Work, *, is_read: bool) -> None:
         """Queue a login, a reconnect or a `get`. It is refused if too little of its timeout is left at its turn."""
-        start_by_ns = self._clock.now_ns() + slots.may_queue_ms(timeout_ms) * 1_000_000
+        start_by_ns = time.until_ns - (time.timeout_ms - slots.may_queue_ms(time.timeout_ms)) * 1_000_000
         self._new_calls_added += 1
         call = _NewCall(start_by_ns, self._new_calls_added, start, refuse)
         heapq.heappush(self._reads if is_read else self._binds, call)
