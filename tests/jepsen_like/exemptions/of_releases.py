@@ -37,6 +37,7 @@ def serve(server, connection=None):
 def stopped(
     *history,
     takes_ms=1,
+    waited_ms=0,
     is_late=False,
     reports_success=False,
     connection=None,
@@ -50,6 +51,7 @@ def stopped(
     world = FakeWorld(handle(), of_handle(NOW_MS, "handle_turned"), *history, drift_ppm=0, host=host)
     process = process_in(world, **health)
     process.machine.disk.is_wrong = is_corrupted
+    process.runtime.shutdown = Fake(waited_ns=waited_ms * MS)
     server = FakeServer(process)
     server.troubled_until = troubled_until
     watched = serve(server, connection)
@@ -121,7 +123,7 @@ STOPS = [
         "took_ms * (1 + self._world.plan.drift_ppm / 1e6) >= STOP_LIMIT_MS",
         quoting="The limit of a stop is 25 s",
         inside=stopped(takes_ms=25_000),
-        outside=[stopped(takes_ms=24_999)],
+        outside=[stopped(takes_ms=24_999), stopped(takes_ms=4_999, waited_ms=20_000)],
     ),
     Border(
         StopWatch._check_wait,
