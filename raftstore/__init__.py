@@ -52,11 +52,14 @@ __all__ = [
     "ConfigError",
     "CorruptionError",
     "DirectoryInUseError",
+    "EndReason",
     "FormatError",
     "Gateway",
     "Host",
     "InvalidArgument",
     "ListedSession",
+    "Move",
+    "MoveCause",
     "Node",
     "OpId",
     "OutcomeUnknown",
@@ -90,6 +93,7 @@ IS_COMPILED = _machine is not None and not str(_machine.origin).endswith(".py")
 if TYPE_CHECKING:
     from raftstore.config import ClusterConfig
     from raftstore.gateway import Gateway
+    from raftstore.host.end_reasons import EndReason, Move, MoveCause
     from raftstore.host.handle import BlockingSessionHandle, SessionHandle
     from raftstore.host.methods import BlockingHost, Host
     from raftstore.host.worker.api import BlockingWorkerHost, WorkerHost
@@ -106,8 +110,11 @@ else:
         "BlockingSessionHost": "raftstore.node.session_host",
         "BlockingWorkerHost": "raftstore.host.worker.api",
         "ClusterConfig": "raftstore.config",
+        "EndReason": "raftstore.host.end_reasons",
         "Gateway": "raftstore.gateway",
         "Host": "raftstore.host.methods",
+        "Move": "raftstore.host.end_reasons",
+        "MoveCause": "raftstore.host.end_reasons",
         "Node": "raftstore.node.node",
         "Seal": "raftstore.sealing",
         "SealError": "raftstore.sealing",

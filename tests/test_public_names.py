@@ -18,6 +18,7 @@ PUBLIC_NAMES = {
         "__version__", "blocking_local_cluster", "calm_collector", "local_cluster",
         "BlockingSessionHandle", "BlockingSessionHost", "SessionHandle", "SessionHost",
         "BlockingWorkerHost", "WorkerHost", "DirectoryInUseError", "ListedSession", "Host", "BlockingHost",
+        "EndReason", "Move", "MoveCause",
     },
     "raftstore.client": {
         "CertificateEnded", "Client", "Forbidden", "NoAnswer", "Placed", "RequestFailed", "Unreachable",

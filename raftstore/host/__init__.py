@@ -4,6 +4,8 @@
 |---|---|
 | `methods.py`, `arguments.py` | `login`, `reconnect` and the other methods that all four host classes inherit. |
 | `handle.py` | The handle. **Explains why a session has one live handle.** |
+| `end_reasons.py` | What a handle says about its end. |
+| `live_handles.py` | A host's own live handles, by id. |
 | `references.py` | Finds out whether the program still references a handle. |
 | `slots.py` | Bounds the calls that run at once. |
 | `callbacks.py` | Calls `on_arrival` and `on_release`, and refuses calls that would wait for their own callback. |

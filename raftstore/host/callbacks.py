@@ -104,6 +104,7 @@ class HostCallbacks:
         """Drop the handle if the callback fails. Otherwise the node would keep a session alive that no one serves."""
         assert self._options.on_arrival is not None
         self._posted.pop(handle, None)
+        handle._is_given = True
         try:
             result = self._options.on_arrival(handle)
             if inspect.isawaitable(result):

@@ -19,6 +19,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Protocol, Self
 
 from raftstore.errors import Unavailable
+from raftstore.host.end_reasons import END_REASONS, LIVES_ON, Move, Outlook
 from raftstore.protocol.plain import plain
 from raftstore.system.bridge import settle
 from raftstore.system.unique import Unique
@@ -59,11 +60,20 @@ class BaseHandle(Unique):
     epoch: int
     binding: Binding  #: The connection to the client.
     session: Session  #: The session as it was bound, or as this handle last saved or renewed it.
-    #: Why the handle ended, or None. After a process pause, it is set shortly after the handle stops being live.
+    #: Why the handle ended, or None. It is an `EndReason`, unless a caller has passed a reason of its own. After a
+    #: process pause, it is set shortly after the handle stops being live.
     reason: str | None
+    #: Where the session is to go if `reason` is MOVED, and otherwise None. Like `is_final`, it is set before `reason`
+    #: is, and never changes afterwards. It says what was asked, and the move may still fail.
+    move: Move | None = None
+    #: Whether the handle has ended because its life is to end, as for a logout, an `end` or a new login. The last value
+    #: then reaches nobody, so `on_release` should book what must last. This proves nothing: the login may still fail,
+    #: and the life then goes on with its last value. A life can also end later, when it has no handle.
+    is_final: bool = False
 
+    _is_given = False  # whether a call has returned it to the program, or `on_arrival` has got it
     _is_logout_called = False  # whether `logout` was called while the handle was live
-    _is_paced = False  # whether it has ended for another node's `end`, which waits for room as a move does
+    _is_paced = False  # whether it has ended for another node's `end` or login, which waits for room as a move does
     _release_call: Future[object] | None = None  # the last call of its `on_release`, for callbacks.py
     _remote: Remote  # set only in a worker
 
@@ -102,10 +112,12 @@ class BaseHandle(Unique):
         state = "live" if self else self.reason or "ended"
         return f"<{type(self).__name__} {self.session_id}, epoch {self.epoch}, {self.binding.remote}: {state}>"
 
-    def _end(self, reason: str) -> None:
+    def _end(self, reason: str, outlook: Outlook = LIVES_ON) -> None:
         self._is_live = False
-        if self.reason is None:
-            self.reason = str(reason)
+        reason = END_REASONS.get(reason, reason)
+        if self.reason is None:  # This block calls nothing, so no other thread can end the handle in the middle of it.
+            self.move, self.is_final, self._is_paced = outlook
+            self.reason = reason
         for wake in self._waiters.copy():
             with suppress(RuntimeError):  # The waiter's loop is closed.
                 wake()

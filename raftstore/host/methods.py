@@ -1,7 +1,7 @@
 """The methods that all four host classes share. Workers use this module too, so it must not import the node."""
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Coroutine, Iterator
+from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping
 from typing import Any, NamedTuple, Protocol, overload
 
 from raftstore.host.arguments import Verified, checked_session
@@ -21,6 +21,8 @@ class Page(NamedTuple):
 
 class Calls(Protocol):
     """Carries out a host's calls, either on the node in this process or over a worker's connection."""
+
+    handles: Mapping[str, Any]
 
     @property
     def is_ready(self) -> bool:
@@ -75,6 +77,20 @@ class Host(Unique):
         """
         return self._host.is_ready
 
+    @property
+    def handles(self) -> Mapping[str, SessionHandle]:
+        """This host's live handles, by session id. The mapping is read-only and always current, for any thread.
+
+        A handle is in it from the moment when a call returns it or `on_arrival` gets it, until it stops being live.
+        That can happen at any time, so look it up with `get`, and still check it before each packet. `items` and
+        `values` return a snapshot, so copy the mapping with `dict(host.handles.items())`. They visit every handle, and
+        so does `len`.
+
+        The mapping does not count as a reference to a handle. If your program keeps its handles nowhere else, create
+        the host with `keep_alive=True`, or their sessions are not renewed.
+        """
+        return self._host.handles
+
     async def login(
         self,
         session_id: str | None = None,
@@ -118,6 +134,7 @@ class Host(Unique):
         """
         arguments = all_plain(session_id, binding, value, ttl_ms, policy, timeout_ms, replace)
         handle: SessionHandle = await self._host.login(*arguments)
+        handle._is_given = True
         return handle
 
     async def get(self, session_id: str, *, timeout_ms: int | None = None) -> Session:
@@ -234,6 +251,7 @@ class Host(Unique):
         verified = checked_session(session, value, if_unchanged)
         arguments = (plain(binding), *all_plain(counter, token, value, ttl_ms, timeout_ms))
         handle: SessionHandle = await self._host.reconnect(verified, *arguments)
+        handle._is_given = True
         return handle
 
     async def end(self, session_id: str | Session, *, reason: str = "POLICY", timeout_ms: int | None = None) -> bool:
@@ -275,6 +293,11 @@ class BlockingHost(Unique, ABC):
         """Whether this host can take new clients now. See `SessionHost.is_ready`."""
         return self._host.is_ready
 
+    @property
+    def handles(self) -> Mapping[str, BlockingSessionHandle]:
+        """This host's live handles, by session id. See `SessionHost.handles`."""
+        return self._host.handles
+
     def login(
         self,
         session_id: str | None = None,
@@ -289,6 +312,7 @@ class BlockingHost(Unique, ABC):
         """Start a new life of the session. See `SessionHost.login`."""
         arguments = all_plain(session_id, binding, value, ttl_ms, policy, timeout_ms, replace)
         handle: BlockingSessionHandle = self._run(self._host.login(*arguments))
+        handle._is_given = True
         return handle
 
     def get(self, session_id: str, *, timeout_ms: int | None = None) -> Session:
@@ -348,6 +372,7 @@ class BlockingHost(Unique, ABC):
         verified = checked_session(session, value, if_unchanged)
         arguments = (plain(binding), *all_plain(counter, token, value, ttl_ms, timeout_ms))
         handle: BlockingSessionHandle = self._run(self._host.reconnect(verified, *arguments))
+        handle._is_given = True
         return handle
 
     def end(self, session_id: str | Session, *, reason: str = "POLICY", timeout_ms: int | None = None) -> bool:

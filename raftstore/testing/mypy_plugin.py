@@ -12,15 +12,13 @@ from mypy.nodes import ComparisonExpr, Context, Expression, MemberExpr, StrExpr
 from mypy.plugin import MethodContext, Plugin
 from mypy.types import Instance, LiteralType, Type, get_proper_type
 
+from raftstore.host.end_reasons import EndReason
 from raftstore.session_ops import CONSISTENCY
 from raftstore.types import POLICIES, Reason
 
 _CHOICES = {"policy": POLICIES, "consistency": CONSISTENCY.choices}
 _REASONS = frozenset(Reason.__members__)
-_END_REASONS = _REASONS | {
-    *("REPLACED", "NEW_LOGIN", "MOVED", "DETACHED", "LOGOUT", "LEASE_LAPSED", "LOOP_STALLED", "TTL_EXPIRED"),
-    *("WORKER_STOPPING", "CONNECTION_LOST", "WORKER_LOST"),
-}
+_END_REASONS = _REASONS.union(EndReason.__members__)
 _SIMILARITY = 0.8  # A string that is less like every known reason counts as a reason of the program's own.
 _HANDLE = "raftstore.host.handle.BaseHandle"
 

@@ -81,7 +81,7 @@ def _all_are_reports(_original: Any) -> Any:
     return lambda node_id, entry, node_ids: True
 
 
-_ONLY_BEGINS = "()\nself._departures.begin(departure, MOVED)"
+_ONLY_BEGINS = "()\nself._departures.begin(departure, MOVED, self._application.handles.end)"
 
 SERVICE_MUTANTS: dict[str, Defect] = {
     "removals-shut-the-gate": Defect(

@@ -18,6 +18,7 @@ from enum import StrEnum, auto
 from functools import partial
 
 from raftstore.client.reading import session_from
+from raftstore.host.end_reasons import LIVES_ON, Outlook
 from raftstore.host.handle import DETACHED, BaseHandle, MakeHandle, Writes
 from raftstore.host.worker.application import WORKER_STOPPING, Application
 from raftstore.host.worker.link import NodeLink
@@ -100,9 +101,14 @@ class Held:
 
 
 class HeldHandles:
-    """Used only on the connection's loop, which is that of `bridge`. It observes each connection in turn."""
+    """Used only on the connection's loop, which is that of `bridge`. It observes each connection in turn.
 
-    def __init__(self, make_handle: MakeHandle, writes: Writes, bridge: Bridge, application: Application) -> None:
+    It keeps each session's newest SERVED handle in `newest`, which other threads read.
+    """
+
+    def __init__(
+        self, make_handle: MakeHandle, writes: Writes, bridge: Bridge, application: Application, newest: dict[str, Held]
+    ) -> None:
         self._make_handle = make_handle
         self._writes = writes
         self._bridge = bridge
@@ -111,6 +117,7 @@ class HeldHandles:
         # One index for each state that an event must find quickly.
         self._waiting: dict[Held, Deliver] = {}
         self._served: dict[Held, None] = {}
+        self._newest = newest
         self._releasing: dict[str, list[Held]] = {}  # by session, with the new handles that wait for the release
         self._failed: dict[str, Held] = {}  # by session, the ANSWERED handle whose `on_release` may be retried
         self._is_stopping = False
@@ -175,6 +182,7 @@ class HeldHandles:
             deliver = partial(self._announce, vetoed=vetoed.handle)
         held.move_to(State.SERVED)
         self._served[held] = None
+        self._newest[held.handle.session_id] = held
         deliver(held.handle)
         if ended_for:
             self.end(held, ended_for)
@@ -193,12 +201,11 @@ class HeldHandles:
             handle._remote.link.request({"op": "close", "handle": handle._remote.number}, lambda _: None)
 
     # --- connection events -----------------------------------------------------------------------------------------
-    def ended(self, link: NodeLink, number: int, reason: str, *, is_paced: bool) -> None:
+    def ended(self, link: NodeLink, number: int, reason: str, outlook: Outlook) -> None:
         held = self._by_number.get((link, number))
         if held is not None:  # Otherwise the confirmation crossed this event in flight.
             self.expired_in_stop += reason == TTL_EXPIRED and held.handle.reason == WORKER_STOPPING
-            held.handle._is_paced = is_paced and held.handle.reason in (None, reason)
-            self.end(held, reason)
+            self.end(held, reason, outlook)
 
     def forget(self, link: NodeLink, number: int) -> None:
         if held := self._by_number.get((link, number)):
@@ -233,9 +240,9 @@ class HeldHandles:
             self.end(held, WORKER_STOPPING)
 
     # --- releases --------------------------------------------------------------------------------------------------
-    def end(self, held: Held, reason: str) -> None:
+    def end(self, held: Held, reason: str, outlook: Outlook = LIVES_ON) -> None:
         """End the handle, have the application release it unless it is doing so, and then notify the node."""
-        held.handle._end(reason)
+        held.handle._end(reason, outlook)
         match held.remote.state:
             case State.WAITING if held.vetoed is not None:
                 self._deliver(held)
@@ -246,6 +253,8 @@ class HeldHandles:
                 deliver(None)
             case State.SERVED:
                 del self._served[held]
+                if self._newest.get(held.handle.session_id) is held:
+                    del self._newest[held.handle.session_id]
                 self._begin_release(held)
             case State.ANSWERED:
                 self._begin_release(held)

@@ -11,14 +11,9 @@ from functools import partial
 from itertools import count
 from typing import Literal
 
-from raftstore.core.lease import GIVEN_UP, LEASE_LAPSED, LOOP_STALLED
-from raftstore.core.replica import BUCKETS_S, LATE_COMMIT, SNAPSHOT_INSTALLED, Histogram
+from raftstore.core.replica import BUCKETS_S, Histogram
 from raftstore.errors import OutcomeUnknown, Rejected, Unavailable
-from raftstore.host.handle import DETACHED, LOGOUT, REPLACED, WORKER_LOST
-from raftstore.node.serving.departures import MOVED
-from raftstore.ownership.sweep import OWNER_LOST, TTL_EXPIRED
-from raftstore.ownership.transitions import NEW_LOGIN
-from raftstore.protocol.event_kinds import FATAL_KINDS
+from raftstore.host.end_reasons import EndReason
 from raftstore.status import HistogramStatus
 from raftstore.system.clock import Clock
 from raftstore.types import Reason
@@ -26,15 +21,6 @@ from raftstore.types import Reason
 CallName = Literal["login", "get", "reconnect", "end"]
 
 CALL_BUCKETS_S = (*BUCKETS_S, 10.0, 20.0, 60.0)  # A call may wait for an election, and then for a lost owner's lease.
-
-# The reasons with which the library ends a handle. A program's own reasons are free text, so they share one label.
-_END_REASONS = frozenset(
-    {
-        *(REPLACED, NEW_LOGIN, MOVED, DETACHED, LOGOUT, TTL_EXPIRED, "POLICY"),  # The last is `terminate`'s default.
-        *(LEASE_LAPSED, LOOP_STALLED, WORKER_LOST, Reason.NODE_STOPPING, *FATAL_KINDS),
-        *(GIVEN_UP, LATE_COMMIT, SNAPSHOT_INSTALLED, OWNER_LOST, "OWNER_CHANGED", "FAILOVER", "AUTOMATIC_FAILOVER"),
-    }
-)
 
 
 class HostStatistics:
@@ -58,8 +44,8 @@ class HostStatistics:
             self._calls[call, outcome].observe_ns(duration_ns)
 
     def count_end(self, reason: str | None) -> None:
-        """Count a handle that has ended."""
-        self._ends[reason if reason is not None and reason in _END_REASONS else "other"] += 1
+        """Count a handle that has ended. A program's own reasons are free text, so they share one label."""
+        self._ends[reason if type(reason) is EndReason else "other"] += 1
 
     def counters(self) -> dict[str, int]:
         """Return the entries for `Status.counters`."""

@@ -302,11 +302,10 @@ class Drain(DrainBase):
             return set()
         versions = {record.session_id: record.state_version for one in part if (record := usable(runtime, one))}
         by_target: dict[str, list[Candidate]] = {}
-        async with runtime.releaser.give_up_together(versions) as ready:
+        targets = {one: target for one in versions if (target := placement.preferred_node(one))}
+        async with runtime.releaser.give_up_together(targets) as ready:
             for session_id in ready:
-                target = placement.preferred_node(session_id)
-                assert target is not None
-                by_target.setdefault(target, []).append([session_id, versions[session_id]])
+                by_target.setdefault(targets[session_id], []).append([session_id, versions[session_id]])
             settled = await asyncio.gather(*(self._move_to(progress, *move) for move in by_target.items()))
         return set().union(*settled)
 

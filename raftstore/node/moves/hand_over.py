@@ -34,6 +34,7 @@ from raftstore.core.peer_exchange import HAND_OVERS_MAX, Respond
 from raftstore.core.proposals import Request
 from raftstore.errors import RaftstoreError, Rejected, Unavailable
 from raftstore.host import dispatch
+from raftstore.host.end_reasons import FINAL_AND_PACED, moving
 from raftstore.node.moves.migration import unclaimed_session
 from raftstore.node.requests.overload import why_not_taken
 from raftstore.node.requests.scans import usable
@@ -42,7 +43,7 @@ from raftstore.node.serving.serving_node import ServingNode
 from raftstore.ownership import SessionRecord
 from raftstore.ownership.events import FIELDS, Event
 from raftstore.ownership.records import spent_proofs, why_stale
-from raftstore.ownership.transitions import standing, succession
+from raftstore.ownership.transitions import NEW_LOGIN, standing, succession
 from raftstore.protocol import ops
 from raftstore.system import waits
 from raftstore.system.tasks import TaskSet
@@ -156,13 +157,33 @@ class HandOvers:
             if asker is not self._just_checked and (refusal := _why_kept(runtime, asker)):
                 del departure.askers[asker.node_id]
                 asker.respond(refusal)
-        end_reasons = [asker.request.end_reason for asker in departure.askers.values()]
-        if not end_reasons:
+        if not departure.askers:
             return
-        departure.end_reason = end_reasons[0] if all(end_reasons) else None
         version = runtime.machine.sessions[session_id].state_version
-        yield from runtime.releaser.release(departure, departure.end_reason or MOVED)
+        yield from runtime.releaser.release(departure, self._explain(departure))
         self._offer(departure, departure.version_after_writes(version))
+
+    def _explain(self, departure: Departure) -> str:
+        """Return the handle's reason, and set the departure's outlook. Askers that join later change neither.
+
+        Nobody knows yet which asker will win. A login or an `end` that loses goes on to the winner, so either makes the
+        release final, and a login displaces the client in any case. Of several roams, the first is named.
+        """
+        roamer = end_reason = None
+        for asker in departure.askers.values():
+            if asker.request.is_login:
+                departure.outlook = FINAL_AND_PACED
+                return NEW_LOGIN
+            if asker.request.end_reason is None:
+                roamer = roamer or asker.node_id
+            else:
+                end_reason = end_reason or asker.request.end_reason
+        if roamer is not None:
+            departure.outlook = moving("ROAM", roamer, self._runtime.public_address(roamer), end_reason is not None)
+            return MOVED
+        assert end_reason is not None
+        departure.outlook, departure.end_reason = FINAL_AND_PACED, end_reason
+        return end_reason
 
     def _offer(self, departure: Departure, version: int) -> None:
         """Let the askers take this version.
@@ -311,6 +332,7 @@ def _why_not_shared(departure: Departure, asked: HandOverRequest) -> Declined | 
     """Return why this request cannot join a hand-over.
 
     A program may discard a session's state when it hears that the session ends, so such a release is only for an end.
+    One for a login is shared like a roam's, because the login may fail, and must not lock the client out.
     """
     if departure.end_reason is not None and asked.end_reason is None:
         return Declined(Reason.SESSION_FROZEN, "another node is ending the session")

@@ -25,7 +25,7 @@ lease lets this node serve a session that another one may still get.
 """
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from enum import Enum, IntEnum, auto
 from itertools import chain
@@ -33,6 +33,7 @@ from itertools import chain
 from raftstore.core.hand_over_messages import HandOverRequest, Released
 from raftstore.core.peer_exchange import Respond
 from raftstore.core.proposals import Answer, Request, Ticket
+from raftstore.host.end_reasons import Outlook
 from raftstore.node.requests.admission import Admission
 from raftstore.protocol import ops
 from raftstore.system.bridge import settle
@@ -127,6 +128,7 @@ class Departure:
     until_s: float | None = None  # when its caller stops waiting for the program, by the loop's clock
     waiting: tuple[asyncio.Future[None], ...] = ()  # the departures that wait for its next phase
     handle: object = None  # keeps the node's entry of the ended handle, with its last value and its renewals
+    outlook: Outlook | None = None  # what the handle is told besides its reason. A stop has none.
     writes: tuple[Ticket, ...] = ()  # those that have advanced the session's version for it, or still may
     follows_any_write: bool = False  # Otherwise a caller has named the version, and only the release may advance it.
 
@@ -212,9 +214,13 @@ class Departures:
         self._by_session[session_id] = (*self._by_session.get(session_id, ()), departure)
         return departure
 
-    def begin(self, departure: Departure, reason: str) -> None:
-        """Stop acting for the session, so that its data path is not set up again."""
+    def begin(self, departure: Departure, reason: str, end_handle: Callable[[Departure, str], None]) -> None:
+        """Stop acting for the session, so that its data path is not set up again.
+
+        The handle ends first. Otherwise the owned set would end it, which does not know where the session is going.
+        """
         self.advance(departure, Phase.HANDING_OVER if departure.cause is Cause.HAND_OVER else Phase.RELEASING)
+        end_handle(departure, reason)
         self._runtime.core.owned.begin_release(departure.session_id, reason)
 
     def note_write(self, ticket: Ticket) -> None:

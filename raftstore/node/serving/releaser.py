@@ -4,7 +4,7 @@ A gateway's data path is often outside this process, for example in the kernel. 
 become false. Every departure therefore takes these steps in order:
 
 1. It waits for its turn, behind the session's other departures and within the application's limit.
-2. `owns()` becomes false, so that the data path is not set up again, and the handle ends.
+2. The handle ends, and `owns()` becomes false, so that the data path is not set up again.
 3. The application's `on_release` callbacks run to completion.
 4. The last promise expires, and the writes in flight are decided.
 5. The operation is proposed, or the session is offered. Only a commit can give it to another node.
@@ -22,7 +22,7 @@ those of the release, so it still guards against all others. These writes change
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial
@@ -32,6 +32,7 @@ from raftstore.core.hand_over_messages import OFFER_MAX_MS
 from raftstore.core.proposals import Answer, Request
 from raftstore.errors import Unavailable
 from raftstore.host import dispatch
+from raftstore.host.end_reasons import FINAL, LIVES_ON, Outlook, moving
 from raftstore.node.requests import polling
 from raftstore.node.requests.admission import Admission
 from raftstore.node.requests.overload import why_not_taken
@@ -103,21 +104,30 @@ class Releaser:
             # The session stays, so the application need not notice.
             return cast("Answer", (yield self._runtime.execute(request)))
         departure.follows_any_write = request.is_own_version
+        departure.outlook = self._outlook_of(departure.cause, request)
         yield from self.release(departure, MOVED if request.op is ops.freeze else request.field("reason"))
         version = departure.version_after_writes(request.field("expected_version"))
         request.fields = (departure.session_id, version, *request.fields[2:])
         self._departures.advance(departure, Phase.PROPOSED)
         return cast("Answer", (yield propose(request)))
 
+    def _outlook_of(self, cause: Cause, request: Request) -> Outlook:
+        if request.op is ops.freeze:
+            return self._moving(cause, request.field("to"))
+        return FINAL if cause is Cause.END else LIVES_ON
+
+    def _moving(self, cause: Cause, to: str) -> Outlook:
+        return moving(cause.name, to, self._runtime.public_address(to))
+
     @asynccontextmanager
-    async def give_up_together(self, session_ids: Iterable[str]) -> AsyncIterator[list[str]]:
+    async def give_up_together(self, targets: Mapping[str, str]) -> AsyncIterator[list[str]]:
         """Release sessions for one operation of a drain, which the block proposes for the ids that it gets.
 
-        A session that would keep the others waiting is left out.
+        `targets` has the next node of each. A session that would keep the others waiting is left out.
         """
-        ready = [self._departures.queue(one, Cause.DRAIN) for one in session_ids if self._is_prompt(one)]
+        ready = [self._departures.queue(one, Cause.DRAIN) for one in targets if self._is_prompt(one)]
         try:
-            await follow(self._release_each(ready))
+            await follow(self._release_each(ready, targets))
             yield [departure.session_id for departure in ready]
         finally:
             for departure in ready:
@@ -127,8 +137,9 @@ class Releaser:
         is_awaited = self._application.is_awaited(session_id) or self._promises.is_running(session_id)
         return not is_awaited and self._departures.allows(session_id, Act.SERVE)
 
-    def _release_each(self, departures: Sequence[Departure]) -> Steps[None]:
+    def _release_each(self, departures: Sequence[Departure], targets: Mapping[str, str]) -> Steps[None]:
         for departure in departures:
+            departure.outlook = self._moving(Cause.DRAIN, targets[departure.session_id])
             yield from self.release(departure, MOVED)
             self._departures.advance(departure, Phase.PROPOSED)
 
@@ -194,10 +205,8 @@ class Releaser:
         The program is asked even if this node is not currently acting for the session. The node may have briefly lost
         its lease, or have just started, while the data path kept running.
         """
-        session_id, handles = departure.session_id, self._application.handles
-        reason = handles.why_lapsed(session_id) or reason
-        self._departures.begin(departure, reason)
-        handles.end(departure, reason)
+        session_id = departure.session_id
+        self._departures.begin(departure, reason, self._application.handles.end)
         is_notified = False
         if self._application.is_awaited(session_id) and not self._is_released_for_good(session_id):
             is_notified = yield self._wait_for_program(departure)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, cast
 
 from raftstore.errors import Rejected
 from raftstore.host import dispatch
+from raftstore.host.end_reasons import LIVES_ON, Outlook, event_fields
 from raftstore.host.handle import WORKER_LOST, BaseHandle
 from raftstore.node.handles.entries import HandleEntry
 from raftstore.node.handles.holder import HandleHolder
@@ -52,9 +53,9 @@ class RemoteHandle(BaseHandle):
         self.is_released = False
         self.answer: asyncio.Future[Exception | None] | None = None  # gets None for a release, or why there was none
 
-    def _end(self, reason: str) -> None:
+    def _end(self, reason: str, outlook: Outlook = LIVES_ON) -> None:
         is_news = self.reason is None
-        super()._end(reason)
+        super()._end(reason, outlook)
         if is_news:
             self.worker.note_ended(self)
 
@@ -210,7 +211,7 @@ class RemoteWorker(HandleHolder):
         if not handle.is_asked and handle.number in self._handles:
             handle.is_asked = handle.is_notified = True
             event: Message = {"event": "release", "handle": handle.number, "reason": handle.reason}
-            self._send(event | {"paced": True} if handle._is_paced else event)
+            self._send(event | event_fields(handle.move, handle.is_final, handle._is_paced))
 
     # --- releases --------------------------------------------------------------------------------------------------
     def releases_one_by_one(self) -> bool:

@@ -142,8 +142,8 @@ def noting_ends(ended_s):
     """Return a context in which this dictionary gets the time at which each session's first handle ends."""
     end = BaseHandle._end
 
-    def note_end(handle, reason):
+    def note_end(handle, *why):
         ended_s.setdefault(handle.session_id, time.monotonic())
-        end(handle, reason)
+        end(handle, *why)
 
     return patch.object(BaseHandle, "_end", note_end)

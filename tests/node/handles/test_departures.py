@@ -40,7 +40,7 @@ def test_only_a_release_leads_to_a_proposal_or_an_offer():
 def test_another_thread_sees_a_departure_while_its_neighbor_finishes():
     departures = Departures(Mock())
     close, neighbor = departures.queue("alice", Cause.CLOSE), departures.queue("alice", Cause.END)
-    departures.begin(close, "DETACHED")
+    departures.begin(close, "DETACHED", Mock())
     seen, previous = set(), sys.gettrace()
 
     def between_lines(*_):
