@@ -15,7 +15,7 @@ Nodes may report an op's outcome later (`outcome` events), and those reports mus
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from jepsen_like.checkers.trail import Trail, is_transition, merged, op_id, op_name, trails_of
+from jepsen_like.checkers.trail import Trail, is_transition, merged, op_id, op_name, own_detail, trails_of
 from jepsen_like.checkers.verdict import Comparisons, Verdict
 from jepsen_like.history import BINDS, OPENING_PREFIX, Event, Finals, Op, binding_of, finals_of, pair
 
@@ -265,7 +265,7 @@ def _fits(op: Op, event: Event) -> bool:
         binding = binding_of(op.args.get("binding"))
         # A node also resumes a session on its own, without a binding, so such a transition proves nothing against an
         # op.
-        return bool(binding == event["detail"]) and (binding is not None or op.f != "resume" or op.type == "info")
+        return binding == own_detail(event) and (binding is not None or op.f != "resume" or op.type == "info")
     if op.f == "migrate":
         return bool(event["owner"] == op.args.get("to") or event["op"] == "freeze")
     if op.f == "detach" and event["reason"] == LAPSED:

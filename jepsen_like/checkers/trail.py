@@ -49,6 +49,7 @@ OPS: dict[str | None, int] = {
 STATES = {None: 0, "ATTACHED": 1, "RECOVERING": 2, "FROZEN": 3, "TERMINATED": 4}
 TRANSITIONS = frozenset((*list(EVENTS)[:10], "Revived", "ValueChanged"))  # each is one transition of one session
 GENESIS = bytes(32)
+PREVIOUS_OWNER = "previous_owner="  # From level 6 on, it begins the detail of each move but a transfer.
 
 
 class Gap(NamedTuple):
@@ -135,6 +136,20 @@ def are_all(events: Sequence[Event]) -> bool:
 def is_transition(event: Event) -> bool:
     """Whether the event is a change of a session."""
     return event["event"] in TRANSITIONS
+
+
+def previous_owner_in(event: Event) -> str | None:
+    """Return the node that a transition names as the session's previous owner, if it names one."""
+    detail: str = event["detail"] or ""
+    if (event["event"], event["reason"]) == ("OwnerChanged", "TRANSFER"):
+        return detail
+    return detail.removeprefix(PREVIOUS_OWNER).partition(" ")[0] if detail.startswith(PREVIOUS_OWNER) else None
+
+
+def own_detail(event: Event) -> str | None:
+    """Return a transition's detail as it would be without a move. If it binds, that is the id of the transport."""
+    detail: str | None = event["detail"]
+    return (detail.partition(" ")[2] or None) if detail and detail.startswith(PREVIOUS_OWNER) else detail
 
 
 def floor_after(event: Event, floor: int) -> int:

@@ -59,6 +59,9 @@ CHECKS: dict[str, str] = {
     ),
     "overload": "A healthy worker loses its deadline to load alone, or arrivals do not settle.",
     "pace": "Cluster time passes faster than real time.",
+    "previous_owner": (
+        "The audit event of a move does not name the previous owner at protocol level 6, or has changed below it."
+    ),
     "probe": "A gateway whose probe fails reports itself as healthy, or turns away clients that it hears.",
     "promise": (
         "A process owns a session while the `promise` of another one is valid, in real time. A session has a handle "

@@ -8,7 +8,7 @@ Start with `transitions.py`, which has the rules. `machine.py` applies them to t
 | `batches.py` | The bytes of a log entry. |
 | `nodes.py` | The operations that concern no session, such as the renewal of a lease. |
 | `sweep.py`, `due_calendar.py` | What happens when time runs out. |
-| `events.py`, `addresses.py` | The audit events. |
+| `events.py`, `addresses.py`, `previous_owner.py` | The audit events. |
 | `snapshot.py`, `recovery.py` | The whole state as bytes, and the first state of a restored cluster. |
 | `table_room.py`, `table_journal.py` | The space in the shared table, and its latest changes. |
 | `gateway_reports.py`, `ungated.py` | What gateways report, and whom one without a gate may still serve. |

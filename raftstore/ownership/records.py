@@ -102,8 +102,7 @@ class SessionRecord(NamedTuple):
 # A record seen as a plain tuple, for speed. Compiled code that reads a number from a SessionRecord and writes it into
 # another one allocates a new object. From a plain tuple it passes the same object on.
 Row = tuple[Any, ...]
-EPOCH_AT: Final = 3  # the positions of some fields in a row
-VERSION_AT: Final = 4
+VERSION_AT: Final = 4  # the positions of some fields in a row
 CREATED_AT: Final = 6
 EXPIRES_AT: Final = 7
 NONCE_AT: Final = 13

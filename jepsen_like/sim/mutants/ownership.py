@@ -158,6 +158,16 @@ OWNERSHIP_MUTANTS: dict[str, Defect] = {
         "versions",
         attribute(machines.Step, "commit", _no_event("Detached")),
     ),
+    "previous-owner-not-named": Defect(
+        "The audit event of a failover names the new owner as the previous one.",
+        "previous_owner",
+        edit(machines.Step.commit, "with_previous_owner(detail, old.owner)", "with_previous_owner(detail, owner)"),
+    ),
+    "previous-owner-named-too-early": Defect(
+        "Events name the previous owner below level 6, where the last release computes another hash chain.",
+        "previous_owner",
+        edit(machines.Step.commit, "machine.level >= PREVIOUS_OWNER_LEVEL", "True"),
+    ),
     "version-not-raised": Defect(
         "A renewal does not increment the version.",
         "versions",
