@@ -154,6 +154,15 @@ def _removed(first: int, last: int) -> Line:
 
 
 def _events_after(file: BinaryIO, after: int, layout: Layout | None) -> Iterator[Line]:
+    seek_before(file, layout, "number", after)
+    for line in lines_of(file):
+        fields = event_in(line, layout)
+        if fields is not None:
+            yield fields
+
+
+def seek_before(file: BinaryIO, layout: Layout | None, column: str, value: int) -> int:
+    """Seek to a line shortly before the first one in which a rising column exceeds `value`. Returns its offset."""
     low = 0
     high = file.seek(0, os.SEEK_END)
     while high - low > BISECT_BYTES_MIN:
@@ -161,16 +170,12 @@ def _events_after(file: BinaryIO, after: int, layout: Layout | None) -> Iterator
         file.seek(middle)
         file.readline(LINE_BYTES_MAX)  # the rest of a line that starts before the middle
         begins = file.tell()
-        fields = event_in(file.readline(LINE_BYTES_MAX), layout)
-        if fields is not None and fields["number"] <= after:
+        found = (event_in(file.readline(LINE_BYTES_MAX), layout) or {}).get(column)
+        if type(found) is int and found <= value:
             low = begins
         else:
             high = middle
-    file.seek(low)
-    for line in lines_of(file):
-        fields = event_in(line, layout)
-        if fields is not None:
-            yield fields
+    return file.seek(low)
 
 
 def event_in(line: bytes, layout: Layout | None) -> Line | None:

@@ -101,6 +101,12 @@ def entries_changed_by(event: Mapping[str, Any]) -> dict[str, bool]:
     return {word[1:]: word[0] == "+" for word in words if word[0] in "+-"}
 
 
+def needle_for(session_id: str) -> bytes:
+    """Return bytes that the line of each of this session's events contains."""
+    # An argument that is not UTF-8 has surrogates, which orjson refuses. No session has such an id.
+    return b",%b," % orjson.dumps(session_id.encode(errors="replace").decode())
+
+
 def _before(paths: Sequence[Path]) -> list[Line]:
     """Return the gap before the oldest file, if older ones were deleted or moved away."""
     return [_gap(1, first_of(paths[0]) - 1, {})] if paths and first_of(paths[0]) > 1 else []
@@ -133,10 +139,8 @@ class _Scan:
         self.layout = read_layout(path, file)
         self._path = path
         self._file = file
-        # An argument that is not UTF-8 has surrogates, which orjson refuses. No session has such an id.
-        quoted = orjson.dumps((session_id or "").encode(errors="replace").decode())
-        self._needle = b"" if session_id is None else b",%b," % quoted
-        self._entry = b"/" + quoted[1:-1] if with_entries else None
+        self._needle = b"" if session_id is None else needle_for(session_id)
+        self._entry = b"/" + self._needle[2:-2] if with_entries else None
         self._before = b""
 
     def __iter__(self) -> Iterator[tuple[bytes, bytes]]:

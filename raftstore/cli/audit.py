@@ -3,11 +3,13 @@
 import asyncio
 import json
 import re
+from collections import deque
 from contextlib import aclosing, suppress
 from pathlib import Path
 from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from raftstore.audit.addresses import quoted
 from raftstore.audit.lines import GAP_EVENT
@@ -22,6 +24,8 @@ from raftstore.cli.target import Target, api_command
 from raftstore.client import NoAnswer
 from raftstore.manage.audit.since import number_before
 from raftstore.manage.audit.trails import files_of
+from raftstore.ownership.previous_owner import previous_owner_in
+from raftstore.protocol.ops import NUMBER_MAX
 from raftstore.system.time_options import PastTime
 from raftstore.system.times import format_timestamp
 
@@ -38,7 +42,7 @@ def audit() -> None:
 @audit.command()
 @click.option("--lines", type=click.IntRange(0), default=TAIL_DEFAULT, help="How many events to show. -n 5 also works.")
 @click.option("--after", type=click.IntRange(0), metavar="NUMBER", help="Show all events after this one instead.")
-@click.option("--session", "session_id", metavar="SESSION", help="Show all events of this session instead.")
+@click.option("--session", "session_id", metavar="SESSION", help="Show the events of this session instead.")
 @click.option("--since", "since_ms", type=PastTime(), help='Show all events since then instead, such as "2h".')
 @click.option("--follow", "-f", is_flag=True, help="Keep printing new events until you press Ctrl-C.")
 @api_command
@@ -51,24 +55,30 @@ def tail(
     machine that has the audit files. Anywhere else, add `--since`, or the node has to send the whole trail. For a
     WireGuard client, `--session` also shows who added, changed or removed it.
 
+    `--session`, `--since` and `--after` show all matching events. With an explicit `--lines` they show the last ones.
+
     If the node stops sending before its newest event, the exit status is 1, and the message says how to resume.
 
     \b
       raftstore audit tail --follow
       raftstore audit tail --session alice --since 2h
+      raftstore audit tail --session alice --lines 3
       raftstore audit tail --after 1200 -o json | jq 'select(.event=="Refused")'
     """
-
+    has_count = click.get_current_context().get_parameter_source("lines") is not ParameterSource.DEFAULT
     if target.node_id is not None and target.node_id not in target.config.node_ids and _COUNT.fullmatch(target.node_id):
         lines = int(target.node_id)  # As with tail(1). Otherwise -n names the node, as in every other command.
         target = target.at(None)
+        has_count = True
+    is_selection = (after, session_id, since_ms) != (None, None, None)
+    printer = _Printer(target.output, lines if has_count and is_selection else None)
 
     def is_new(event: dict[str, Any]) -> bool:
         return since_ms is None or event["event"] == GAP_EVENT or event["wall_ms"] >= since_ms
 
     def print_event(event: dict[str, Any]) -> None:
         if is_new(event) and concerns(event, session_id):
-            click.echo(json.dumps(event) if target.output == "json" else line_of(event))
+            printer.add(event)
 
     async def run() -> None:
         async with (await _with_trail_of(target, session_id)).connect() as client:
@@ -92,9 +102,14 @@ def tail(
                         start = await number_before(client, status, since_ms)
             with suppress(NoAnswer):  # The messages below also say where to resume.
                 async with aclosing(client.events(start, follow=follow)) as events:  # type: ignore[type-var]
+                    if follow and start >= status["event_seq"]:
+                        printer.flush()
                     async for event in events:
                         start = event["number"]
                         print_event(event)
+                        if follow and start >= status["event_seq"]:
+                            printer.flush()
+            printer.flush()
             resume = f"Resume with --after {start}."
             if follow:
                 raise Failure(f"{status['node']} stopped answering. {resume}")
@@ -111,6 +126,25 @@ def tail(
     except KeyboardInterrupt:
         if not follow:
             raise
+
+
+class _Printer:
+    """Prints events. With a count, it keeps only that many of the last ones, until `flush` ends the past."""
+
+    def __init__(self, output: str, count: int | None) -> None:
+        self._as_text = json.dumps if output == "json" else line_of
+        self._kept: deque[dict[str, Any]] | None = None if count is None else deque(maxlen=min(count, NUMBER_MAX))
+
+    def add(self, event: dict[str, Any]) -> None:
+        if self._kept is None:
+            click.echo(self._as_text(event))
+        else:
+            self._kept.append(event)
+
+    def flush(self) -> None:
+        kept, self._kept = self._kept, None
+        for event in kept or ():
+            self.add(event)
 
 
 async def _with_trail_of(target: Target, session_id: str | None) -> Target:
@@ -143,6 +177,8 @@ def line_of(event: dict[str, Any]) -> str:
             parts.append(f"{label} {event[key]}")
     if event.get("reason"):
         parts.append(f"({event['reason']})")
+    if previous_owner := previous_owner_in(event):
+        parts.append(f"previous owner {previous_owner}")
     if event.get("detail") and not event.get("session_id"):
         parts.append(str(event["detail"]))  # An event about a node has no other descriptive fields.
     if event.get("remote"):

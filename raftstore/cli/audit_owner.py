@@ -15,6 +15,7 @@ from raftstore.cli.output import show
 from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import Target, output_option
 from raftstore.manage.audit.owner import find_owner
+from raftstore.ownership.previous_owner import previous_owner_in
 from raftstore.system.time_options import PastTime
 from raftstore.system.times import format_time
 
@@ -24,8 +25,8 @@ _WHY = {
     "TRANSFER": "{detail} handed it over",
     "SessionAdmitted": "{detail} handed it over",  # This and the next come from sticky nodes in data format 1.
     "RECLAIMED": "{detail} never received it",
-    "FAILOVER": "its previous owner had stopped",
-    "AUTOMATIC_FAILOVER": "its previous owner had stopped",
+    "FAILOVER": "{previous} had no lease",
+    "AUTOMATIC_FAILOVER": "{previous} had no lease",
 }
 
 
@@ -83,7 +84,8 @@ def _answer(session_id: str, at_ms: int, found: OwnerFound, when: Callable[[int]
             whom = "Nobody"
             event = last
             why = "it had ended ({reason})"
-        text = f"{whom} owned {session_id} at {at}, since {when(event['wall_ms'])}, because {why.format_map(event)}"
+        why = why.format_map({**event, "previous": previous_owner_in(event) or "its previous owner"})
+        text = f"{whom} owned {session_id} at {at}, since {when(event['wall_ms'])}, because {why}"
         asked = f", asked by {who_asked(event)}" if who_asked(event) else ""
         notes = [f"{text}{asked} (event {event['number']}, chain head {event['head']})"]
         notes.append(about_address(last))
@@ -91,7 +93,7 @@ def _answer(session_id: str, at_ms: int, found: OwnerFound, when: Callable[[int]
             notes.append("It was being moved at that moment, so no node could act for it")
         elif later and later["reason"] in ("FAILOVER", "AUTOMATIC_FAILOVER"):
             taken = f"{later['owner']} took it over at {when(later['wall_ms'])}"
-            notes.append(f"{taken}, because {whom} had stopped some time earlier")
+            notes.append(f"{taken}, because {whom} had lost its lease some time earlier")
     for gap in found.gaps:
         missing = f"Events {gap['from']} to {gap['to']} are missing here, and could change the answer"
         time = f", at {when(gap['wall_ms'])}" if gap["wall_ms"] else ""  # Only an event that is there has one.

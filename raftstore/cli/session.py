@@ -7,7 +7,6 @@ from contextlib import suppress
 from typing import Any
 
 import click
-from rich.table import Table
 
 from raftstore.cli.exits import USAGE, Failure
 from raftstore.cli.notes import (
@@ -29,10 +28,10 @@ from raftstore.cli.target import STDIN, Option, Target, api_command, slow_comman
 from raftstore.client import Client, Forbidden, Placed
 from raftstore.config import NodeConfig
 from raftstore.errors import InvalidArgument, RaftstoreError, Rejected
-from raftstore.manage.explaining import Service, service_of
+from raftstore.manage.explaining import service_of
 from raftstore.manage.views import NOT_IN_FILE, Unanswered, View, is_lost_to_majority
 from raftstore.protocol.ops import NUMBER_MAX, SESSION_VALUE_BYTES_MAX, is_id
-from raftstore.status import Explanation, SessionJson, Status
+from raftstore.status import Explanation, Status
 from raftstore.system.durations import format_exact_duration
 from raftstore.system.shell import quoted
 from raftstore.system.text_files import expanded
@@ -377,7 +376,14 @@ def end(target: Target, session_ids: tuple[str, ...], reason: str, force: bool) 
 @_id
 @api_command
 def explain(target: Target, session_id: str) -> None:
-    """Show who owns the session, whether the owner acts for it, and why a reattach would be refused."""
+    """Show who owns the session, whether the owner acts for it, its last moves, and why a reattach would be refused.
+
+    The last five moves come from the audit trail of the node that answers. If some may be missing, the output says why,
+    and JSON has that under "moves_lacking". The exit status stays 0.
+    """
+    # The readers of the audit trail take long to import, and no other command here needs them.
+    from raftstore.cli.session_explain import show_explanation
+    from raftstore.manage.audit.moves import Moves, last_moves
 
     async def look(client: Client) -> Explanation:
         warn_if_stale(await client.status(), "its answer")
@@ -399,28 +405,10 @@ def explain(target: Target, session_id: str) -> None:
     found["unserved"] = service.unserved
     if service.doubt:
         print_progress(service.doubt)
-    show(target.output, found, _explanation(found, found["session"], service))
-
-
-def _explanation(found: Explanation, state: SessionJson, service: Service) -> Table:
-    why = f" ({state['reason']})" if state.get("reason") else ""
-    verdict = found.get("reattach_here")
-    if found.get("reason"):
-        verdict = f"{verdict}: {found['reason']}"
-    detail = found.get("detail")
-    return table_of_one(
-        [
-            ("session", state["session_id"]),
-            ("state", f"{state['state']}{why}, version {state['state_version']}"),
-            ("owner", f"{state['owner']}, epoch {state['epoch']}"),
-            *([("served by", service.served_by)] if service.served_by else []),
-            *([("owner's address", found["owner_address"])] if "owner_address" in found else []),
-            ("owner since", f"log index {found.get('owned_since_index')}"),
-            ("preferred owner", state.get("preferred_owner")),
-            ("reattach here", f"{verdict} ({detail})" if detail else verdict),
-            ("asked", f"{found.get('node')}, whose replica is at log index {found.get('replica_index')}"),
-        ]
-    )
+    moves = Moves()
+    if not target.config.is_sticky:  # There, sessions never move.
+        moves = last_moves(target, found["node"], session_id, found["owned_since_index"] or 0)
+    show_explanation(target.output, found, found["session"], service, moves)
 
 
 def _ask_owner[T](

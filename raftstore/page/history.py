@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from raftstore.audit.search import entries_changed_by
+from raftstore.ownership.previous_owner import previous_owner_in
 from raftstore.protocol.gateway_names import NOWHERE
 from raftstore.wireguard.clients.entry import CLIENTS, DISABLED, LABELS
 from raftstore.wireguard.clients.expiry import EXPIRED, EXPIRES
@@ -75,7 +76,7 @@ def _about_session(event: Event) -> str:
         case "OwnerChanged" if reason == "TRANSFER":
             text = f"moves from {detail} to {owner}"
         case "OwnerChanged":
-            text = f"{owner} takes it over, because its owner was gone"
+            text = f"{owner} takes it over, because {previous_owner_in(event) or 'its owner'} had no lease"
         case "Thawed" if event["op"] == "keep":
             text = f"{owner} keeps it, because nobody has taken it after its release"
         case "Resumed":

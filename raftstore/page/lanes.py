@@ -11,6 +11,7 @@ from typing import NamedTuple
 from raftstore.audit.lines import Line
 from raftstore.audit.search import concerns
 from raftstore.ownership.events import Kind
+from raftstore.ownership.previous_owner import previous_owner_in
 from raftstore.page.history import Event, address_in, is_takeover
 from raftstore.page.leases import LeaseHistory, LeaseState
 from raftstore.protocol.gateway_names import ADDRESS, NOWHERE
@@ -123,9 +124,9 @@ class TrailCache:
         if _is_transition(event):
             previous_epoch = event["epoch"] - (event["event"] == OWNER_CHANGED)
             owner, epoch = self._owners.get(event["session_id"], (None, None))
-            if event["reason"] == "TRANSFER":
-                previous_owner = event["detail"]
-            elif epoch == previous_epoch:  # A takeover does not name the previous owner.
+            if event["event"] == OWNER_CHANGED:
+                previous_owner = previous_owner_in(event)
+            if previous_owner is None and epoch == previous_epoch:  # Below level 6, a takeover does not name it.
                 previous_owner = owner
             self._record_owner(event["session_id"], event["owner"], event["epoch"])
         self.events.append({**event, "previous_owner": previous_owner, "source": source})

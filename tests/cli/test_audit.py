@@ -62,7 +62,7 @@ def test_a_moment_between_two_owners_is_reported_as_such(config: Path) -> None:
     """During a move, and between an owner's death and the failover, the session may have no acting owner."""
     write(config.parent / "data/vpn-1/audit")
     assert owner(config, "21:11").endswith(" It was being moved at that moment, so no node could act for it.")
-    dead = "vpn-3 took it over at 2025-12-17 21:30:00 CET, because vpn-2 had stopped some time earlier."
+    dead = "vpn-3 took it over at 2025-12-17 21:30:00 CET, because vpn-2 had lost its lease some time earlier."
     assert owner(config, "21:25").endswith(dead)
     ended = "Nobody owned alice at 2025-12-17 21:55:00 CET, since 2025-12-17 21:50:00 CET, because it had ended"
     assert owner(config, "21:55").startswith(f"{ended} (REATTACH_WINDOW) (event 9, chain head")
