@@ -11,17 +11,18 @@ from click.core import ParameterSource
 from raftstore.cli.output import print_progress
 from raftstore.cli.paths import TypedPath
 from raftstore.cli.target import STDIN, file_or_stdin, strategy_option
-from raftstore.config import ClusterConfig, WireguardTable
-from raftstore.config.pasted_addresses import read_host, read_network
+from raftstore.config import Address, ClusterConfig, WireguardTable
+from raftstore.config.pasted_addresses import read_host, read_network, read_public_address
 from raftstore.config.tables import AUTO, BALANCED, FLOATING, MODES
 from raftstore.config.timings import GATEWAY_DEFAULT, TIMINGS
-from raftstore.config.typed_values import read_list
+from raftstore.config.typed_values import read_list, reading
 from raftstore.config.wireguard import read_typed_keys
 from raftstore.manage.bundles.writing import how_to_install
 from raftstore.manage.cluster import OPERATOR
 from raftstore.manage.new_cluster import (
     CONFIG_NAME,
     NewCluster,
+    addresses_from,
     create_certificates,
     create_cluster,
     is_on_loopback,
@@ -80,6 +81,19 @@ def _hosts(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) 
     type=click.IntRange(1, 65_000),
     default=7400,
     help="The port of the first node. Additional nodes on the same host get the following ports.",
+)
+@click.option(
+    "--public-port",
+    type=_PORT,
+    help="The port at which your server accepts clients on each node's host. It sets each node's public_address. "
+    "Additional nodes on the same host get the following ports.",
+)
+@click.option(
+    "--public-address",
+    "public_addresses",
+    multiple=True,
+    metavar="HOST:PORT",
+    help="A node's public_address, if clients use another host. Repeat it, once for each node in order.",
 )
 @click.option(
     "--witness", type=_host, metavar="HOST", help="Add a witness on this host. It votes, but serves no clients."
@@ -145,6 +159,8 @@ def init(
     cluster: str,
     hosts: tuple[str, ...],
     base_port: int,
+    public_port: int | None,
+    public_addresses: tuple[str, ...],
     witness: str | None,
     timing: str | None,
     worker_group: str | None,
@@ -180,6 +196,7 @@ def init(
       raftstore init mycluster
       raftstore init mycluster --host 10.0.0.1 --host 10.0.0.2 --host 10.0.0.3
       raftstore init mycluster --host 10.0.0.1 --host 10.0.0.2 --witness 10.0.0.9
+      raftstore init mycluster --public-port 4500
       raftstore init mycluster --strategy sticky --nodes 4
       raftstore init --certificates mycluster
       raftstore init gw --lan 10.0.0.0/24 --address 10.0.0.10 \\
@@ -200,6 +217,9 @@ def init(
         raise click.UsageError(
             f"You gave {len(hosts)} hosts for {what}. Give one for all nodes or one for each, or omit --nodes."
         )
+    has_own_machines = len(set(hosts)) == serving
+    hosts = hosts if len(hosts) > 1 else (hosts or ("127.0.0.1",)) * serving
+    public = _public_addresses(hosts, public_port, read_list("--public-address", public_addresses))
     given = read_typed_keys({key: value for key, value in gateway_options.items() if value not in (None, ())})
     _print_rounded_ranges("--clients", gateway_options["clients"])
     _print_rounded_ranges("--network", gateway_options["networks"])
@@ -207,7 +227,7 @@ def init(
         raise click.UsageError("--rules-moved needs --from.")
     table = given
     if lan is not None:
-        _check_lan_options(given, old_file, has_own_machines=len(set(hosts)) == serving)
+        _check_lan_options(given, old_file, has_own_machines=has_own_machines)
         table = table_for_lan(lan, given)
     elif old_file is None:
         _check_gateway_options(wireguard, given, key_file)
@@ -218,7 +238,7 @@ def init(
         directory,
         cluster=cluster,
         strategy=strategy,
-        nodes=node_tables(serving, hosts or ("127.0.0.1",), witness, base_port),
+        nodes=node_tables(hosts, witness, base_port, public),
         wireguard=table or None,
         old_server=old_server,
         timing=None if timing is None else TIMINGS[timing],
@@ -231,6 +251,20 @@ def init(
         for line in describe_lan_table(table, given):
             click.echo(f"  {line}")
     _print_next_steps(directory / CONFIG_NAME, made, old_file, rules_moved=rules_moved)
+
+
+def _public_addresses(hosts: tuple[str, ...], port: int | None, typed: tuple[str, ...]) -> list[Address]:
+    """Return where clients reach the nodes on these hosts, or an empty list if neither option says so."""
+    if port is not None and typed:
+        raise click.UsageError("Give either --public-port or --public-address.")
+    if typed and len(typed) != len(hosts):
+        raise click.UsageError(
+            f"You gave {len(typed)} of --public-address for {counted(len(hosts), 'node')}. Give one for each node "
+            "but the witness, in order, or use --public-port."
+        )
+    texts = typed if port is None else map(str, addresses_from(port, hosts))
+    with reading("--public-address" if port is None else "--public-port"):
+        return list(map(read_public_address, texts))
 
 
 def _init_certificates(place: Path) -> None:

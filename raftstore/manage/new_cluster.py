@@ -137,23 +137,31 @@ def create_certificates(config_path: Path, *, progress: Progress = silent) -> Ne
     return NewCluster(config, _may_bootstrap_itself(config) and _leave_marks(config, progress))
 
 
-def node_tables(serving: int, hosts: Sequence[str], witness: str | None, base_port: int) -> list[dict[str, Any]]:
-    """Return the [[node]] table of each node. `hosts` has one host for all serving nodes, or one for each.
+def node_tables(
+    hosts: Sequence[str], witness: str | None, base_port: int, public_addresses: Sequence[Address] = ()
+) -> list[dict[str, Any]]:
+    """Return the [[node]] table of each node. `hosts` has one host for each serving node.
 
-    Nodes on one host have different ports. On several hosts each node has a TCP port for its API too, because a Unix
-    socket is not reachable from another host.
+    So has `public_addresses`, unless it is empty. On several hosts each node has a TCP port for its API too, because a
+    Unix socket is not reachable from another host.
     """
-    spread = list(hosts) if len(hosts) > 1 else list(hosts) * serving
-    tables: list[dict[str, Any]] = [{"id": f"vpn-{i}"} for i in range(1, serving + 1)]
+    spread = list(hosts)
+    tables: list[dict[str, Any]] = [{"id": f"vpn-{i}"} for i in range(1, len(hosts) + 1)]
+    for table, address in zip(tables, public_addresses, strict=False):
+        table["public_address"] = str(address)
     if witness is not None:
         spread.append(witness)
         tables.append({"id": "witness", "role": WITNESS})
-    for i, (table, host) in enumerate(zip(tables, spread, strict=True)):
-        port = base_port + spread[:i].count(host)
-        table["peer"] = str(Address(host, port))
+    for table, peer in zip(tables, addresses_from(base_port, spread), strict=True):
+        table["peer"] = str(peer)
         if len(set(spread)) > 1:
-            table["api"] = f"tcp:{Address(host, port + API_PORT_OFFSET)}"
+            table["api"] = f"tcp:{Address(peer.host, peer.port + API_PORT_OFFSET)}"
     return tables
+
+
+def addresses_from(first_port: int, hosts: Sequence[str]) -> list[Address]:
+    """Return an address on each of these hosts. One that is repeated gets the following ports."""
+    return [Address(host, first_port + hosts[:i].count(host)) for i, host in enumerate(hosts)]
 
 
 def is_on_loopback(config: ClusterConfig) -> bool:
@@ -351,6 +359,8 @@ def _text_of(config: ClusterConfig, timing: Timing | None) -> str:
         lines += ["", "[wireguard]", *_gateway_lines(config.wireguard)]
     for node in config.nodes:
         lines += ["", *node_table(node.id, node.peer, node.api, node.role)]
+        if node.public_address is not None:
+            lines.append(f'public_address = "{node.public_address}"')
     return "\n".join(lines) + "\n"
 
 
