@@ -36,7 +36,7 @@ def warn_of_gone_owners(owners: Iterable[str]) -> None:
     """Warn of these owners, because their sessions look just like those that are served."""
     for owner in owners:
         print_progress(
-            f"The owner {owner} is gone: it has no lease, so it may not serve its sessions. "
+            f"The owner {owner} has no lease, so it may not serve its sessions. "
             "`raftstore status` says how to take them over."
         )
 

@@ -35,7 +35,7 @@ def list_(target: Target, limit: int, after: str | None, wants_all: bool, **filt
 
     The list is up to date, and includes terminated sessions. If the node has no majority, it comes from that node's
     replica instead. The command then says on stderr that it may be stale, and JSON has "may_be_stale": true. It also
-    says on stderr if an owner is gone, and JSON names that node under "gone_owners".
+    says on stderr if an owner has no lease, and JSON names that node under "gone_owners".
 
     --all prints each page as it arrives. If one fails, so does the command, and its JSON is left unclosed.
 

@@ -46,9 +46,10 @@ HEAD_SHOWN = 12  # digits of the chain head, enough to compare nodes by eye
 def status(target: Target, watch: bool, wide: bool) -> None:
     """Show one row for each node, followed by any problems and how to fix them.
 
-    SESSIONS counts the sessions that a node owns, even if the node is gone. It is unknown unless a node with a majority
-    answers. Each WireGuard client is one session, and so is the virtual IP. LEASE is how much longer the node may serve
-    without a renewal. LAG is the number of log entries by which it is behind the leader. Mixed releases raise no alarm.
+    SESSIONS counts the sessions that a node owns, even if it is unreachable. It is unknown unless a node with a
+    majority answers. Each WireGuard client is one session, and so is the virtual IP. LEASE is how much longer the node
+    may serve without a renewal. LAG is the number of log entries by which it is behind the leader. Mixed releases raise
+    no alarm.
 
     With --wide, BOUND counts the sessions that the node may act for right now. Equal CHAIN HEADs at the same index
     (after the @) prove equal histories.

@@ -72,7 +72,7 @@ groups:
         labels: { severity: page, cause: no_node_answers }
         annotations:
           summary: 'No node of {{ $labels.cluster }} answers'
-          description: 'If `raftstore status` gets no answer either, start the nodes. Otherwise check the network path and certificate that Prometheus uses.'
+          description: 'If `raftstore status` gets no answer either, start or reconnect the nodes. Otherwise check the network path and certificate that Prometheus uses.'
       - alert: RaftstoreNoMajority
         expr: >-
           group by (job, cluster) (raftstore:node and on (job, instance) raftstore_role{role="new"} == 0)
@@ -81,7 +81,7 @@ groups:
         labels: { severity: page, cause: no_majority }
         annotations:
           summary: '{{ $labels.cluster }} refuses all changes, and its gateways serve no clients'
-          description: 'No node has a leader with a majority. Start the nodes that `raftstore status` names. Do not restart nodes that are running.'
+          description: 'No node has a leader with a majority. Start or reconnect the nodes that `raftstore status` names. Do not restart nodes that are running.'
       - alert: RaftstoreNoGatewayFit
         expr: >-
           group by (job, cluster) (
@@ -114,7 +114,7 @@ groups:
         labels: { severity: page, cause: virtual_ip_unannounced }
         annotations:
           summary: 'The VPN of {{ $labels.cluster }} may be down, because no gateway has announced the virtual IP'
-          description: '`raftstore status` says whether the announce program fails or the holder is gone. Fix the program, or start the holder.'
+          description: '`raftstore status` says whether the announce program fails or the holder is unreachable. Fix the program, or start or reconnect the holder.'
       - alert: RaftstoreHolderFailsProbe
         # The virtual IP normally leaves such a holder within seconds.
         expr: >-
@@ -164,7 +164,7 @@ groups:
         labels: { severity: page, cause: sessions_wait }
         annotations:
           summary: '{{ $value }} sessions are waiting for {{ $labels.owner }}, which has no lease'
-          description: 'Start it, or run `raftstore failover --from {{ $labels.owner }}`. If it has no gate, stop its VPN first. If the others are drained, run `raftstore undrain --node NODE`.'
+          description: 'Start or reconnect it, or run `raftstore failover --from {{ $labels.owner }}`. If it has no gate, stop its VPN first. If the others are drained, run `raftstore undrain --node NODE`.'
       - alert: RaftstoreStickyNodeLost
         # A sticky node has no peers. A drained one had no sessions when it stopped.
         expr: >-
@@ -174,7 +174,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: '{{ $labels.instance }} does not answer, and no other node can take its sessions'
-          description: 'Restart it with `raftstore run` or its service. Until then its clients wait, or log in again elsewhere.'
+          description: 'If it is not running, start it with `raftstore run` or its service. Until then its clients wait, or log in again elsewhere.'
       - alert: RaftstoreSessionsFenced
         expr: 'max without (kind) (raftstore:new_events{kind="fenced_sessions"})'
         labels: { severity: page }
@@ -529,7 +529,7 @@ groups:
         annotations:
           summary: 'Ended sessions are filling the session limit, because the cluster is not forgetting them'
           description: >-
-            Check whether a gateway without a gate is gone or cannot release its clients, or raise the limit with
+            Check whether a gateway without a gate is unreachable or cannot release its clients, or raise the limit with
             `raftstore config set sessions.sessions_max NUMBER`.
       - alert: RaftstoreSlowOperations
         expr: 'histogram_quantile(0.99, rate(raftstore_op_latency_seconds_bucket[5m])) > 0.2'

@@ -304,7 +304,7 @@ class Cluster:
         if runs_as_services(self.config):
             advice = f"Check their machines, and start their services there, for example with `{service_start('ID')}`"
         else:
-            advice = f"Start one with `raftstore run -c {quoted(self.config_path)} --node ID`"
+            advice = f"If none is running, start one with `raftstore run -c {quoted(self.config_path)} --node ID`"
         if nat := about_nat(self.nodes):
             advice += f". {nat}"
         raise NoNodeAnswersError(reasons, advice)

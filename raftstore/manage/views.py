@@ -1,5 +1,6 @@
 """What all nodes reported about themselves at one point in time, and the row derived from that for each node."""
 
+import re
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
@@ -12,6 +13,7 @@ WAITS_LONGER = " (--timeout waits longer)"  # ends the reason of a node that did
 SERVES = "serves"
 DRAINING = "draining"
 GONE = "gone"
+_STATE_GONE = re.compile(rf"(^|: ){GONE}$")
 NO_MEMBER = "no member"
 NO_ANSWER = "no answer"
 NOT_READY = "not ready"
@@ -202,8 +204,11 @@ def rows(views: Views) -> list[Row]:
 
 
 def in_words(text: str) -> str:
-    """Return a text that may contain a row's state as people read it. All messages say "majority"."""
-    return text.replace(NO_QUORUM, "no majority")
+    """Return a text that may contain a row's state as people read it.
+
+    All messages say "majority". None says "gone", because such a node may be running and merely cut off.
+    """
+    return _STATE_GONE.sub(r"\1unreachable", text.replace(NO_QUORUM, "no majority"))
 
 
 def _own_state(status: Status, lease: LeaseStatus | None) -> str:

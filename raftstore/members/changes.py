@@ -60,7 +60,7 @@ def why_not_level(level: int, node_ids: Collection[str], levels: Mapping[str, tu
     """
     for node_id in node_ids:
         if node_id not in levels:
-            return f"{node_id} is not connected, so its release is unknown; start it, or remove it"
+            return f"{node_id} is not connected, so its release is unknown; start, reconnect or remove it"
         lowest, highest = levels[node_id]
         if not lowest <= level <= highest:
             return f"{node_id} does not speak level {level}; upgrade that node, and start it without {HOLD_VARIABLE}"

@@ -304,7 +304,7 @@ def explain(runtime: Runtime, session_id: str) -> Explanation:
 def _about_lost_owner(runtime: Runtime, owner: str) -> str:
     if may_serve(runtime.machine, owner):
         return ungated.advice(Hold(owner, Reason.OWNERSHIP_CONFLICT))
-    return f"its owner {owner} is gone and has no lease; start it, or run: raftstore failover --from {owner}"
+    return f"its owner {owner} has no lease; start or reconnect it, or run: raftstore failover --from {owner}"
 
 
 def _why_unserved(runtime: Runtime, record: SessionRecord) -> str | None:

@@ -27,7 +27,7 @@ async function explain(id, isNew = true) {
 }
 
 function showInternals({ session, served_by: servedBy, doubt, nodes }) {
-  const isGone = shown?.nodes.some((node) => node.node === session?.owner && node.state === "gone") ? ", which is gone" : "";
+  const isGone = shown?.nodes.some((node) => node.node === session?.owner && node.state === "gone") ? ", which is unreachable" : "";
   const address = session?.binding?.remote, from = address && address !== "none" ? `, client at ${address}` : "";
   showText("session-now", session ? `${session.state.toLowerCase()} at ${session.owner}${isGone}, epoch ${session.epoch}, version ${session.state_version}${from}` :
     "No gateway that answers knows a session with this id.");

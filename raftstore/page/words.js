@@ -27,7 +27,7 @@ const ago = (ms) => `${lasting(Math.floor((serverNowMs() - ms) / 1000) * 1000)} 
 const dueIn = (ms) => (ms > serverNowMs() ? `in ${lasting(ms - serverNowMs())}` : ago(ms));
 
 // Programs get the state "no quorum", but the page says "majority" everywhere.
-const inWords = (state) => state.replace("no quorum", "no majority");
+const inWords = (state) => state.replace("no quorum", "no majority").replace(/(^|: )gone$/, "$1unreachable");
 
 // A label may be written from right to left. These keep it from reordering the text around it.
 const labelOf = (label) => make("bdi", { textContent: label });

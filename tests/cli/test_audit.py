@@ -404,3 +404,10 @@ def test_an_edited_trail_gives_no_answer(config: Path, true: bytes, false: bytes
         path.write_bytes(header + newline + events.replace(true, false))
     result = cli("audit", "owner", "alice", "--at", "2025-12-17 21:15", "-c", str(config))
     assert (result.exit_code, result.stdout) == (1, "") and "do not prove who owned alice" in result.stderr
+
+
+def test_the_owner_after_a_takeover_names_a_node_that_may_still_run(tmp_path):
+    takeover = HISTORY[4][0] | {"detail": "previous_owner=vpn-2 tunnel"}
+    write(tmp_path, history=[*HISTORY[:4], [takeover]])
+    said = cli("audit", "owner", "alice", "--at", "2025-12-17T20:35:00Z", str(tmp_path)).stdout
+    assert "because vpn-2 had no lease" in said and "stopped" not in said

@@ -116,7 +116,7 @@ def test_status_shows_a_dead_member_that_was_added_from_another_machine(begun: F
     forget(Target(begun.path), "vpn-3")
     result = begun.run("status")
     assert result.exit_code == 6
-    assert result.stdout.endswith("\nvpn-3 is gone; 3 sessions are waiting: raftstore failover --from vpn-3\n")
+    assert result.stdout.endswith("\nvpn-3 is unreachable; 3 sessions are waiting: raftstore failover --from vpn-3\n")
 
 
 # --- add, promote and update
@@ -272,7 +272,7 @@ def test_a_dead_member_is_removed_only_if_it_is_declared_lost(begun: FakeCluster
     assert "vpn-3 is still running, so it is not lost" in said(begun, "member", "remove", "vpn-3", "--lost")
     begun.stop("vpn-3")
     begun.gone.add("vpn-3")
-    assert "vpn-3 does not answer. Start it, or pass --lost" in said(begun, "member", "remove", "vpn-3")
+    assert "vpn-3 does not answer. Start or reconnect it, or pass --lost" in said(begun, "member", "remove", "vpn-3")
     assert begun.run("member", "remove", "vpn-3", "--lost").exit_code == 0
     assert now(begun).node_ids == ("vpn-1", "vpn-2")
 

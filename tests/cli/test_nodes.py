@@ -49,14 +49,16 @@ def test_status_names_the_command_for_the_sessions_of_a_dead_node(cluster: FakeC
     cluster.stop("vpn-3")
     result = cluster.run("status")
     assert result.exit_code == 6
-    assert ["vpn-3", "-", "gone", "3", "0", "ms", "-", "-"] in [line.split() for line in result.stdout.splitlines()]
+    assert ["vpn-3", "-", "unreachable", "3", "0", "ms", "-", "-"] in [
+        line.split() for line in result.stdout.splitlines()
+    ]
     socket = ClusterConfig.load(cluster.path).node("vpn-3").api.path
     assert f"vpn-3 does not answer: No such file or directory at the socket {socket}" in result.stdout
-    assert result.stdout.endswith("\nvpn-3 is gone; 3 sessions are waiting: raftstore failover --from vpn-3\n")
+    assert result.stdout.endswith("\nvpn-3 is unreachable; 3 sessions are waiting: raftstore failover --from vpn-3\n")
     rows = [row | {"sessions": 0} for row in cluster.nodes["vpn-1"].status()["nodes"]]
     cluster.nodes["vpn-1"].extra_status = {"nodes": rows}
     result = cluster.run("status")
-    advice = "vpn-3 is gone. Start it again on its machine: raftstore run --node vpn-3"
+    advice = "vpn-3 is unreachable. If it is not running, run this on its machine: raftstore run --node vpn-3"
     assert (result.exit_code, result.stdout.splitlines()[-1]) == (6, advice)
 
 
@@ -422,7 +424,7 @@ def test_a_node_that_was_added_but_never_started_is_not_reported_as_gone(cluster
     assert ["vpn-3", "-", "not", "started", "-", "-", "-", "-"] in [line.split() for line in result.stdout.splitlines()]
     assert (result.exit_code, result.stdout.endswith("machine: raftstore run --node vpn-3\n")) == (6, True)
     away["voter"] = True
-    assert "vpn-3 is gone" in cluster.run("status").stdout
+    assert "vpn-3 is unreachable" in cluster.run("status").stdout
 
 
 def test_expired_certificates_are_reported(cluster: FakeCluster, tmp_path: Path) -> None:

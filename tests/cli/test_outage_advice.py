@@ -40,7 +40,7 @@ def test_the_survivor_of_a_vpn_gives_the_remedy_and_nothing_else():
     views = {"vpn-1": cut_off(**CONSEQUENCES), "vpn-2": OFF, "vpn-3": OFF}
     assert remarks(views) == []
     said = str(verdict(views, VPN))
-    assert "the VPN is down" in said and "start vpn-2 or vpn-3 again" in said
+    assert "the VPN is down" in said and "start or reconnect vpn-2 or vpn-3" in said
     assert '"Two machines are down"' in said and "only once both are known to be powered off" in said
     assert "--timeout" not in said
 

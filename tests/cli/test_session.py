@@ -209,7 +209,7 @@ def test_a_gone_owner_is_named(
     node.sessions["s"] = node.sessions["s"]._replace(owner=owner, state=state)
     node.extra_status = {"quorum": has_majority}
     command = ("session", *words.split(), "--node", "vpn-1")
-    assert re.findall(r"The owner (\S+) is gone", cluster.run(*command).stderr) == gone
+    assert re.findall(r"The owner (\S+) has no lease", cluster.run(*command).stderr) == gone
     assert cluster.json(*command)["gone_owners"] == gone
 
 

@@ -224,7 +224,10 @@ def test_after_a_failover_the_verdict_says_what_is_known_about_the_vpn(cluster, 
     cluster.stop("vpn-2")
     lines = lines_of(cluster)
     assert lines[1].strip().endswith("unknown: no other gateway is up to probe it")
-    assert lines[-1] == f"{news}vpn-2 is gone. Start it again on its machine: raftstore run --node vpn-2"
+    assert (
+        lines[-1]
+        == f"{news}vpn-2 is unreachable. If it is not running, run this on its machine: raftstore run --node vpn-2"
+    )
     assert causes_of(cluster)[0] == "node_away"
 
 

@@ -51,11 +51,14 @@ def answer_in_turn(node, *extras):
 @pytest.mark.parametrize(
     ("status", "advice"),
     [
-        ({}, "One more node is enough: start vpn-2 or vpn-3 again."),
-        ({"voters": ["vpn-1", "vpn-3"]}, "One more node is enough: start vpn-3 again."),
-        ({"voters": FIVE, "members": FIVE}, "2 more nodes are enough: start 2 of vpn-2, vpn-3, vpn-4, vpn-5 again."),
+        ({}, "One more node is enough: start or reconnect vpn-2 or vpn-3."),
+        ({"voters": ["vpn-1", "vpn-3"]}, "One more node is enough: start or reconnect vpn-3."),
+        (
+            {"voters": FIVE, "members": FIVE},
+            "2 more nodes are enough: start or reconnect 2 of vpn-2, vpn-3, vpn-4, vpn-5.",
+        ),
         ({"role": "new"}, "raftstore bootstrap"),
-        ({"role": "learner"}, "2 more nodes are enough: start 2 of vpn-2, vpn-3 again."),
+        ({"role": "learner"}, "2 more nodes are enough: start or reconnect 2 of vpn-2, vpn-3."),
         ({"role": "learner", "voters": ["vpn-1", "vpn-2"]}, 'See "The majority is lost" in the manual.'),
         ({"voters": ["vpn-1"], "not_rejoined": ALL[1:]}, "Start vpn-2 and vpn-3, each with an empty data directory."),
     ],
@@ -81,7 +84,7 @@ def test_after_a_recovery_the_old_nodes_need_empty_directories(begun):
     begun.stop("vpn-2", "vpn-3")
     begun.nodes["vpn-1"].extra_status = {"peers": [], "nodes": [], "not_rejoined": ALL[1:]}
     result = begun.run("status")
-    assert result.exit_code == 6 and "Start it again" not in result.stdout
+    assert result.exit_code == 6 and "If it is not running" not in result.stdout
     for name in ALL[1:]:
         advice = f"{name} has been away since the cluster was restored. Start it with an empty data directory."
         assert result.stdout.count(advice) == 1

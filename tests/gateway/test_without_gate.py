@@ -85,7 +85,7 @@ async def test_no_message_suggests_the_order_without_saying_that_the_vpn_must_st
         assert [lease["node"] for lease in status["nodes"] if lease["is_ungated"]] == [lost]
         report = verdict({other.node_id: status, lost: Unanswered("timed out")})
         assert str(report) == (
-            f"{lost} is gone; 2 sessions are waiting. It has no gate, so stop its VPN first, and then run: "
+            f"{lost} is unreachable; 2 sessions are waiting. It has no gate, so stop its VPN first, and then run: "
             f"raftstore failover --from {lost}"
         )
         assert "stop that VPN, then run" in other.explain("alice")["detail"]

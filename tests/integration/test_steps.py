@@ -42,10 +42,10 @@ async def test_commands_find_the_owner_and_say_when_it_is_gone(tmp_path):
         await first.get("alice")
         assert (await typed("session migrate alice -e 2 --to vpn-3")).exit_code == 4
         assert (await typed(f"session resume alice -e {session['state_version']}")).exit_code == 0
-        assert "is gone" not in first.explain("alice")["detail"]
+        assert "has no lease" not in first.explain("alice")["detail"]
 
         await third.stop()
-        await until(lambda: "its owner vpn-3 is gone" in first.explain("alice")["detail"])
+        await until(lambda: "its owner vpn-3 has no lease" in first.explain("alice")["detail"])
         refused = await typed(f"session renew alice -e {(await first.get('alice')).state_version}")
         assert (refused.exit_code, "The owner vpn-3 does not answer" in refused.stderr) == (4, True)
 

@@ -146,7 +146,7 @@ async def test_waiting_sessions_come_before_a_gone_node_without_any(views):
     views["vpn-4"] = Unanswered("away")
     for name in (*MAJORITY, "vpn-3"):
         views[name]["members"].append("vpn-4")
-    assert "vpn-4 is gone" in report(views)
+    assert "vpn-4 is unreachable" in report(views)
     assert verdict(views).command == FAILOVER
 
 

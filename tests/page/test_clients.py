@@ -67,7 +67,7 @@ def test_in_an_outage_no_client_looks_connected(cluster, serve):
     state = ask(address, "state")
     assert (state["headline"], state["clients"]["rows"][0]["state"]) == ("The VPN is down", "waiting")
     assert (state["severity"], "manual" in state["advice"]) == ("outage", False)
-    assert state["advice"].endswith("start vpn-2 or vpn-3 again") and "powered off" in state["last_resort"][0]
+    assert state["advice"].endswith("start or reconnect vpn-2 or vpn-3") and "powered off" in state["last_resort"][0]
 
 
 def test_a_client_without_a_session_is_starting_at_first_and_then_waits(cluster, serve, monkeypatch):

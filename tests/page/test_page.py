@@ -59,7 +59,7 @@ def test_the_state_starts_with_the_verdict(cluster: FakeCluster, address: str) -
     cluster.stop("vpn-3")
     found = ask(address, "state")
     assert (found["sentence"], found["command"]) == (
-        "vpn-3 is gone; 3 sessions are waiting",
+        "vpn-3 is unreachable; 3 sessions are waiting",
         "raftstore failover --from vpn-3",
     )
     [[node, begin, end]] = found["past"]["outages"]

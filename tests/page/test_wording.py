@@ -91,7 +91,7 @@ def test_a_gateway_that_is_gone_gets_the_command_that_starts_it(vpn, serve, page
     for node in vpn.nodes.values():
         node.extra_status = {"nodes": [lease | {"sessions": 0} for lease in node.status()["nodes"]]}
     page.open(serve())
-    page.until("shown && !$('advice').hidden && $('advice').textContent.includes('vpn-3 is gone')")
+    page.until("shown && !$('advice').hidden && $('advice').textContent.includes('vpn-3 is unreachable')")
     assert page.text("#command code") == "raftstore run --node vpn-3"
 
 

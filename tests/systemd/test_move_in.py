@@ -202,7 +202,9 @@ def test_a_switch_is_rolled_back_and_later_two_machines_are_down(office):
     for machine in lost:
         machine.power_off()
     wait_for_verdict(
-        survivor, "the VPN is down and the cluster refuses all changes. One more node is enough: start vpn-2 or witness"
+        survivor,
+        "the VPN is down and the cluster refuses all changes. "
+        "One more node is enough: start or reconnect vpn-2 or witness",
     )
 
     guide = Guide(office, RECOVERY)

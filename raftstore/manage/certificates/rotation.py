@@ -174,7 +174,8 @@ def _check_attendance(views: Views, lost: Collection[str]) -> None:
             )
         elif node_id not in lost:
             raise ProcedureError(
-                f"{node_id} does not answer. Start it, {_AGAIN} If it is permanently gone, add --lost {node_id}."
+                f"{node_id} does not answer. Start or reconnect it, {_AGAIN} "
+                f"If it is permanently gone, add --lost {node_id}."
             )
     if lost and not any(status["quorum"] for status in statuses):
         raise RefusedError(

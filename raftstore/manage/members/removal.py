@@ -66,7 +66,9 @@ async def probe(cluster: Cluster, status: Status, node_id: str, *, lost: bool) -
     if is_there and lost:
         raise RefusedError(f"{node_id} is still running, so it is not lost. Run this again without --lost.")
     if not is_there and not lost:
-        raise RefusedError(f"{node_id} does not answer. Start it, or pass --lost if it is permanently gone.")
+        raise RefusedError(
+            f"{node_id} does not answer. Start or reconnect it, or pass --lost if it is permanently gone."
+        )
     return answers
 
 

@@ -62,5 +62,5 @@ def _why_holding(name: str, status: Status | None, announced: int | None, wanted
             return f"{name} announces only level {announced} (upgrade it, and start it without {HOLD_VARIABLE})"
         return f"{name} runs {status['release']}, which supports only level {announced} (upgrade it)"
     if any(peer["node"] == name and not peer["connected"] for peer in best["peers"]):
-        return f"{name} is not connected (start it, or remove it)"
+        return f"{name} is not connected (start, reconnect or remove it)"
     return None

@@ -281,7 +281,7 @@ def _about_capacity(status: Status) -> str:
     if stored > STORED_WARNING_SHARE * most:
         return (
             f"The cluster stores {stored} sessions, of which {ended} have ended but are not forgotten yet. It refuses "
-            f"new sessions at sessions.sessions_max, which is {most}. Check whether a gateway without a gate is gone "
+            f"new sessions at sessions.sessions_max, which is {most}. Check whether a gateway without a gate is away "
             "or cannot release its clients, or raise the limit: raftstore config set sessions.sessions_max NUMBER."
         )
     return ""

@@ -245,7 +245,9 @@ def _without_majority(views: Views, config: ClusterConfig | None) -> Problem:
     if not answered and any(isinstance(view, TooOld) for view in views.values()):
         return Problem(Cause.NO_NODE_ANSWERS, f"No node of a supported release answers. {USE_OWN_RELEASE}")
     if not answered:
-        return Problem(Cause.NO_NODE_ANSWERS, "No node answers. Start them" + _about_timeouts(views))
+        return Problem(
+            Cause.NO_NODE_ANSWERS, "No node answers. Start them, unless they are only cut off" + _about_timeouts(views)
+        )
     if all(status["role"] == "new" for status in answered.values()):
         sentence = (
             "The nodes belong to no cluster yet. If they had one, do not bootstrap, but mount their data volumes or "
@@ -310,12 +312,12 @@ def _way_to_majority(views: Views) -> str:
     if lacking > len(able):
         return 'Too few nodes still have their data. See "The majority is lost" in the manual'
     if lacking == 1:
-        return f"One more node is enough: start {listed(able, 'or')} again"
+        return f"One more node is enough: start or reconnect {listed(able, 'or')}"
     if lacking > 1:
-        return f"{lacking} more nodes are enough: start {lacking} of {', '.join(able)} again"
+        return f"{lacking} more nodes are enough: start or reconnect {lacking} of {', '.join(able)}"
     if not_back := not_rejoined(views):  # A restored cluster waits for all of its nodes.
         return f"Start {listed(not_back)}, each with an empty data directory"
-    return f"Start {listed(absent)} again" if absent else "Check the network between the nodes"
+    return f"Start or reconnect {listed(absent)}" if absent else "Check the network between the nodes"
 
 
 def _about_unseated(unseated: list[str], statuses: Mapping[str, Status]) -> str:
@@ -527,10 +529,11 @@ def _about_node(row: Row, views: Views, *, as_service: bool) -> Problem:
         is_unfit = not isinstance(view, Unanswered) and view.get("trouble") is not None
         return Problem(Cause.GATEWAY_UNFIT if is_unfit else Cause.NODE_NOT_READY, why.rstrip("."))
     if lease is None or not lease["sessions"]:
-        sentences = (about_working_vpn(views), f"{row.node} is gone", "Start it again on its machine")
+        advice = "If it is not running, run this on its machine"
+        sentences = (about_working_vpn(views), f"{row.node} is unreachable", advice)
         start = _start_command(row.node, as_service=as_service)
         return Problem(Cause.NODE_AWAY, ". ".join(filter(None, sentences)), start)
-    return _needs_failover(lease, "is gone", best)
+    return _needs_failover(lease, "is unreachable", best)
 
 
 def about_working_vpn(views: Views) -> str:

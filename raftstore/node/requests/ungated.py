@@ -42,6 +42,6 @@ def advice(hold: Hold) -> str:
     if hold.reason is Reason.OWNER_STILL_LIVE:
         return f"{hold.node_id} has no gate, and the cluster does not know yet that it has released the client"
     return (
-        f"{hold.node_id} is gone, but its VPN may still be running, because it has no gate; stop that VPN, then run "
-        f"`raftstore failover --from {hold.node_id}`"
+        f"{hold.node_id} has no lease, but its VPN may still be running, because it has no gate; stop that VPN, then "
+        f"run `raftstore failover --from {hold.node_id}`"
     )
