@@ -12,6 +12,7 @@ PROGRAMS = {
     "recipes/counter_login.py": "A login that has only a counter to prove that it is fresh.",
     "recipes/devices.py": "Limits the number of a user's devices.",
     "recipes/large_state.py": "Keeps a session's state in a database.",
+    "recipes/final_count.py": "Books the bytes of each session when it ends.",
     "recipes/quota.py": "Takes an account's quota in advance from a database.",
     "recipes/rebalance.py": "Moves sessions back to the nodes that their ids prefer.",
     "recipes/resume.py": "Resumes a client's session, or else logs the client in.",

@@ -7,7 +7,7 @@ same instant, so the history shows two live handles however briefly they overlap
 import asyncio
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from random import Random
 from typing import Any, NamedTuple
@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from jepsen_like.history import Event
 from jepsen_like.sim.cluster.process import RELEASE_FAILS, Process
 from jepsen_like.sim.cluster.world import World
+from jepsen_like.sim.hosts.end_watch import check_told
 from jepsen_like.sim.machine.virtual_time import MS, SimLoop
 from jepsen_like.sim.plans.hosts import draw_keep_alive
 from jepsen_like.sim.plans.plan import Plan
@@ -122,6 +123,11 @@ class Server(ABC):
         """The object through which the server makes its calls."""
 
     @property
+    def shown_handles(self) -> Mapping[str, SessionHandle]:
+        """The `handles` of its host."""
+        return self.host.handles
+
+    @property
     def connection(self) -> object:
         """What currently links the server to its node."""
         return self.process
@@ -222,7 +228,14 @@ class Server(ABC):
             )
             watched.made = opened["made"]
             self.loop.create_task(self._await_end(watched))
+            self._check_shown()
         return self._all[handle]
+
+    def _check_shown(self) -> None:
+        """Require that the host shows exactly the handles that the server has just found live."""
+        live = {handle.session_id: handle for handle in self.live_handles()}
+        if not self.life.is_dead and self.shown_handles != live:
+            self._world.violation("handles", f"{self.name} shows {sorted(self.shown_handles)}, and has {sorted(live)}")
 
     def poll(self) -> None:
         """Poll the handles and record each change. The handles of a dead process count as false."""
@@ -231,6 +244,9 @@ class Server(ABC):
             if is_live != watched.is_live:
                 watched.is_live = is_live
                 self._record("handle_turned", watched, live=is_live, is_drained=self.process.is_drained)
+                is_shown = not self.life.is_dead and self.shown_handles.get(watched.handle.session_id) is watched.handle
+                if is_shown and not is_live:
+                    self._world.violation("handles", f"{self.name} still shows {watched.name}, which is not live")
 
     async def _await_end(self, watched: Watched) -> None:
         reason = await watched.handle.wait_ended()
@@ -238,6 +254,8 @@ class Server(ABC):
         watched.has_ended = True
         self._world.reached[f"handle {reason}"] += 1
         self._record("handle_ended", watched, reason=reason)
+        check_told(self._world, watched.name, watched.handle, watched.made)
+        self._check_shown()
         for old in [one for one in self._asked if one.has_ended and not one.is_live][:-ENDED_KEPT]:
             self._asked.remove(old)
 

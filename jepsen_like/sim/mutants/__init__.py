@@ -26,6 +26,7 @@ guarantee, whatever happens, so the simulator cannot detect it. These rules have
 
 from jepsen_like.sim.mutants.attach import ATTACH_MUTANTS
 from jepsen_like.sim.mutants.clones import CLONE_MUTANTS
+from jepsen_like.sim.mutants.end_reasons import END_REASON_MUTANTS
 from jepsen_like.sim.mutants.gateway import GATEWAY_MUTANTS
 from jepsen_like.sim.mutants.hand_overs import HAND_OVER_MUTANTS
 from jepsen_like.sim.mutants.health import HEALTH_MUTANTS, MODE_OF_HEALTH
@@ -58,6 +59,7 @@ SUBJECTS: dict[str, dict[str, Defect]] = {
     "The rules of `attach`": ATTACH_MUTANTS,
     "`SessionHost`": HOST_MUTANTS | CLAIM_MUTANTS | END_MUTANTS,
     "Hand-overs": HAND_OVER_MUTANTS | OPEN_RELEASE_MUTANTS,
+    "Why a handle ends": END_REASON_MUTANTS,
     "Last values": LAST_VALUE_MUTANTS,
     "A call's next attempt": NEXT_ATTEMPT_MUTANTS,
     "How long a session lasts": LIFETIME_MUTANTS,

@@ -6,7 +6,7 @@ A varied or overloaded worker has a second loop for its connection, like `Worker
 
 import asyncio
 from base64 import b64decode
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from random import Random
 from typing import Any, cast
@@ -180,6 +180,10 @@ class WorkerProgram(Server):
         if not self.is_connected:
             raise Unavailable(Reason.NODE_STOPPING, f"{self.name} is not connected")
         return _SimHost(self._worker)
+
+    @property
+    def shown_handles(self) -> Mapping[str, SessionHandle]:
+        return _SimHost(self._worker).handles
 
     @property
     def is_connected(self) -> bool:

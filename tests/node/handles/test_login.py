@@ -23,16 +23,16 @@ from tests.node.one_node import config_in
 pytestmark = pytest.mark.usefixtures("without_tls")
 
 
-@pytest.mark.parametrize(("where", "reason"), [(0, "NEW_LOGIN"), (1, "MOVED")], ids=["same node", "other node"])
+@pytest.mark.parametrize("where", [0, 1], ids=["same node", "other node"])
 @both_hosts
-async def test_a_second_login_has_its_own_key_ttl_epoch_and_proofs(where, reason, is_worker):
+async def test_a_second_login_has_its_own_key_ttl_epoch_and_proofs(where, is_worker):
     async with servers(is_worker=is_worker) as all_of_them:
         first, second = all_of_them[0], all_of_them[where]
         await first.login(value=b"old key", ttl_ms=60_000)
         await first.reconnect(counter=7)
         old = await first.reconnect(token=b"ticket")
         new = await second.login(value=b"new key", ttl_ms=600_000)
-        assert new and not old and old.reason == reason
+        assert new and not old and old.reason == "NEW_LOGIN"
         session = await first.host.get("alice")
         assert session.value == new.value == b"new key" and session.epoch == new.epoch > old.epoch
         assert session.expires_at_ms - session.created_at_ms == 600_000

@@ -14,6 +14,7 @@ from tests.node.handles.rig import LONG_DEADLINE, both_hosts, refusal_of, server
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 both_calls = pytest.mark.parametrize("way", ["login", "reconnect"])
+REASON_OF = {"login": "NEW_LOGIN", "reconnect": "MOVED"}
 
 
 def connect(server, way, **options):
@@ -27,7 +28,7 @@ async def test_a_release_that_outlasts_the_call(way, is_worker):
         handle = await owner.login()
         with pytest.raises(OutcomeUnknown):
             await connect(other, way, timeout_ms=1_000)
-        assert handle.reason == "MOVED"
+        assert handle.reason == REASON_OF[way]
 
 
 @both_calls
@@ -39,7 +40,7 @@ async def test_an_owner_needs_no_leader_to_finish_its_release(way):
     async with servers(on_release=on_release, settings=LONG_DEADLINE) as (owner, other, leader):
         handle = await owner.login()
         assert await connect(other, way, timeout_ms=4_000)
-        assert handle.reason == "MOVED"
+        assert handle.reason == REASON_OF[way]
 
 
 @pytest.mark.parametrize("on_release", [None, lambda _: None], ids=["without on_release", "with on_release"])

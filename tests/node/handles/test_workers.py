@@ -56,7 +56,8 @@ async def test_a_stuck_worker_loses_only_its_own_sessions_and_is_notified_before
 
         await until(is_detached)
         assert now_ns() > until_ns and bob
-        assert await worker.ask("deadline") == {"event": "release", "handle": 1, "reason": "WORKER_LOST"}
+        event = await worker.ask("deadline")
+        assert event == {"event": "release", "handle": 1, "reason": "WORKER_LOST", "final": False}
 
 
 @pytest.mark.real_clock
@@ -294,7 +295,7 @@ async def test_no_deadline_is_granted_while_the_watchdog_is_emptying_the_list():
         assert "alice" not in owned and (await worker.ask("deadline"))["valid_ms"] == 0
         may_finish.set()
         await watchdog
-        assert await worker.read() == {"event": "release", "handle": 1, "reason": "LOOP_STALLED"}
+        assert await worker.read() == {"event": "release", "handle": 1, "reason": "LOOP_STALLED", "final": False}
         worker.release_all()
 
 
