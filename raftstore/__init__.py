@@ -61,6 +61,7 @@ __all__ = [
     "Move",
     "MoveCause",
     "Node",
+    "Notice",
     "OpId",
     "OutcomeUnknown",
     "RaftstoreError",
@@ -96,6 +97,7 @@ if TYPE_CHECKING:
     from raftstore.host.end_reasons import EndReason, Move, MoveCause
     from raftstore.host.handle import BlockingSessionHandle, SessionHandle
     from raftstore.host.methods import BlockingHost, Host
+    from raftstore.host.notices import Notice
     from raftstore.host.worker.api import BlockingWorkerHost, WorkerHost
     from raftstore.local import blocking_local_cluster, local_cluster
     from raftstore.node.blocking import BlockingNode
@@ -116,6 +118,7 @@ else:
         "Move": "raftstore.host.end_reasons",
         "MoveCause": "raftstore.host.end_reasons",
         "Node": "raftstore.node.node",
+        "Notice": "raftstore.host.notices",
         "Seal": "raftstore.sealing",
         "SealError": "raftstore.sealing",
         "SessionHandle": "raftstore.host.handle",

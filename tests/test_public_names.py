@@ -16,7 +16,7 @@ PUBLIC_NAMES = {
         "Gateway", "InvalidArgument", "Node", "OpId", "OutcomeUnknown", "RaftstoreError", "Reason", "Rejected",
         "Seal", "SealError", "Session", "SessionState", "StorageError", "Table", "TransportError", "Unavailable",
         "__version__", "blocking_local_cluster", "calm_collector", "local_cluster",
-        "BlockingSessionHandle", "BlockingSessionHost", "SessionHandle", "SessionHost",
+        "BlockingSessionHandle", "BlockingSessionHost", "Notice", "SessionHandle", "SessionHost",
         "BlockingWorkerHost", "WorkerHost", "DirectoryInUseError", "ListedSession", "Host", "BlockingHost",
         "EndReason", "Move", "MoveCause",
     },

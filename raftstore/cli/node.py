@@ -35,6 +35,8 @@ def drain(target: Target, end_in: int | None, force: bool) -> None:
     not be moved, the exit status is 1. The command waits for as long as sessions keep leaving, unless you set a limit
     with --timeout. A witness has nothing to drain.
 
+    If the node's server has `on_notice`, its clients first get a grace period in which to leave by themselves.
+
     With three or more voters, the command refuses if the cluster would lose its majority when this node stops.
 
     A working gateway refuses to drain if no other gateway can serve its clients. If that happens during the drain, the
@@ -69,6 +71,8 @@ def drain(target: Target, end_in: int | None, force: bool) -> None:
         pairs = [("sessions left", done["remaining"]), ("empty in", empty_in)]
     else:
         pairs = [("moved", done.get("moved")), ("failed", done.get("failed"))]
+        if done.get("left"):
+            pairs.insert(0, ("left by themselves", done["left"]))
     show(target.output, done, table_of_one([("node", target.node_id), *pairs]))
     if done.get("failed"):
         stayed = f"{target.node_id} still has {counted(done['failed'], 'session')} that could not be moved"

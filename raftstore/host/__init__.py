@@ -9,6 +9,7 @@
 | `references.py` | Finds out whether the program still references a handle. |
 | `slots.py` | Bounds the calls that run at once. |
 | `callbacks.py` | Calls `on_arrival` and `on_release`, and refuses calls that would wait for their own callback. |
+| `notices.py` | `Notice`, and the calls of `on_notice`, which nothing waits for. |
 | `dispatch.py`, `callback_checks.py` | Calls the callbacks of a `Node`, and checks their signatures. |
 | `callback_threads.py`, `plain_callbacks.py` | Lets the callbacks of the blocking classes block. |
 | `pacing.py` | Keeps callbacks from piling up on their event loop. |

@@ -1,4 +1,4 @@
-"""Calls a host's `on_arrival` and `on_release`. Workers use this module too, so it must not import the node.
+"""Calls a host's callbacks. Workers use this module too, so it must not import the node.
 
 A call that `on_release` makes for its own session may have to wait for that very callback, so a mark identifies such
 calls. The mark is a context variable, so check it before a call crosses to another loop. The callback's tasks inherit
@@ -22,6 +22,7 @@ from raftstore.host.arguments import KEEP_ALIVE, RELEASE_VETO, TTL_MS
 from raftstore.host.callback_checks import checked
 from raftstore.host.dispatch import Dispatcher, Occasion, StillRunningError
 from raftstore.host.handle import BaseHandle
+from raftstore.host.notices import NOTICE_DEFAULT_MS, NOTICE_MS, Notice, NoticeCalls, OnNotice
 from raftstore.host.pacing import Pacer
 from raftstore.protocol.plain import plain
 from raftstore.system.backlog import Backlog
@@ -48,6 +49,8 @@ class Options(NamedTuple):
     on_arrival: Callable[[Any], object] | None = None
     on_release: Callable[[Any], object] | None = None
     release_veto: bool | None = None
+    on_notice: OnNotice | None = None
+    notice_ms: int = NOTICE_DEFAULT_MS  # Once validated, it is 0 without `on_notice`.
 
     def validated(self) -> Options:
         """Return the options as plain values. Raises InvalidArgument if one is unusable."""
@@ -61,7 +64,11 @@ class Options(NamedTuple):
             checked(self.on_release, "on_release", "handle")
             if self.release_veto is None:
                 raise InvalidArgument("release_veto", _CHOOSE_VETO)
-        return self._replace(ttl_ms=ttl_ms)
+        notice_ms = plain(self.notice_ms)
+        NOTICE_MS.validate(notice_ms)
+        if self.on_notice is not None:
+            checked(self.on_notice, "on_notice", "handle", "notice")
+        return self._replace(ttl_ms=ttl_ms, notice_ms=0 if self.on_notice is None else notice_ms)
 
 
 class HostCallbacks:
@@ -76,11 +83,20 @@ class HostCallbacks:
         # The arrivals that the program has not been given, each with the handle whose veto it inherits.
         self._unseen: WeakKeyDictionary[BaseHandle, BaseHandle | None] = WeakKeyDictionary()
         self._posted: dict[BaseHandle, BaseHandle | None] = {}  # the same, for those that wait for the program's loop
+        self._notices = None if options.on_notice is None else NoticeCalls(dispatcher, options.on_notice)
+        self._early_notices: WeakKeyDictionary[BaseHandle, Notice] = WeakKeyDictionary()  # those of unseen arrivals
 
     def announce(self, handle: BaseHandle, vetoed: BaseHandle | None) -> None:
         """Call `on_arrival` soon. If the handle ends first, neither callback is called for it."""
         self._unseen[handle] = None if vetoed is None else self._unseen.get(vetoed, vetoed)
         self._arrivals.add(handle)
+
+    def give_notice(self, handle: BaseHandle, notice: Notice) -> None:
+        """Call `on_notice` soon, but not before the handle's `on_arrival`."""
+        if handle in self._unseen:
+            self._early_notices[handle] = notice
+        elif self._notices is not None:
+            self._notices.start(handle, notice)
 
     def cancel(self) -> None:
         """Drop the arrivals that are still waiting."""
@@ -99,6 +115,8 @@ class HostCallbacks:
         if handle.reason is None:
             self._posted[handle] = self._unseen.pop(handle)
             self._dispatcher.notify(self._call_on_arrival, handle)
+            if (notice := self._early_notices.pop(handle, None)) is not None:
+                self.give_notice(handle, notice)
 
     async def _call_on_arrival(self, handle: BaseHandle) -> None:
         """Drop the handle if the callback fails. Otherwise the node would keep a session alive that no one serves."""

@@ -28,12 +28,13 @@ class PlainCallback:
 
 def wrapped_if_plain(callback: Callable[..., object] | None, hide_loop: bool) -> Callable[..., Any] | None:
     """Return what a blocking class registers for this callback. What is not callable is left for `checked`."""
-    if not hide_loop or not callable(callback) or _is_async(callback):
+    if not hide_loop or not callable(callback) or is_async(callback):
         return callback
     return PlainCallback(callback)
 
 
-def _is_async(callback: Callable[..., object]) -> bool:
+def is_async(callback: Callable[..., object]) -> bool:
+    """Return whether the callback is an `async def`."""
     try:
         return inspect.iscoroutinefunction(callback)
     except TypeError:  # `inspect` takes a mock with a function's spec for a function.

@@ -57,7 +57,15 @@ async def drain_node(
             if not await _is_refused_as_witness(client, refusal):
                 raise
         progress(f"{is_a_witness(node_id)} and owns no sessions, so there is nothing to drain.")
-        return {"outcome": "drained", "running": False, "moved": 0, "failed": 0, "remaining": 0, "last_problem": None}
+        return {
+            "outcome": "drained",
+            "running": False,
+            "left": 0,
+            "moved": 0,
+            "failed": 0,
+            "remaining": 0,
+            "last_problem": None,
+        }
 
 
 class _DrainWatch:
@@ -76,7 +84,10 @@ class _DrainWatch:
         if self._remaining not in (None, drain["remaining"]):
             self._changed_s = time.monotonic()
         self._remaining = drain["remaining"]
-        return f"{counted(drain['remaining'], 'session still has', 'sessions still have')} to move"
+        to_move = f"{counted(drain['remaining'], 'session still has', 'sessions still have')} to move"
+        if left := drain.get("left"):
+            return f"{to_move}, and {counted(left, 'client has left by itself', 'clients have left by themselves')}"
+        return to_move
 
     def left_s(self, standstill_max_s: float) -> float:
         """Return how much longer the drain may stand still."""
@@ -152,7 +163,12 @@ async def fail_over(cluster: Cluster, owner: str, *, progress: Progress = silent
             if not await was_removed(cluster, client, await current_map(client, progress), owner):
                 raise
         progress(f"{owner} is not a member, and any sessions that it had were already taken over.")
-        return {"outcome": "taken over", "taken": {}, "refused": 0, "last_problem": None}
+        return {
+            "outcome": "taken over",
+            "taken": {},
+            "refused": 0,
+            "last_problem": None,
+        }
 
 
 async def _wait_for_lease_expiry(client: Client, owner: str) -> None:

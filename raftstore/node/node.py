@@ -702,6 +702,9 @@ class Node(NodeApi, Unique):
     async def drain(self, *, end_in_ms: int | None = None, force: bool = False) -> DrainProgress:
         """Stop accepting new sessions, and move all sessions to the other nodes. Returns how many moved and failed.
 
+        A host with `on_notice` hears of it first, and the clients that then go by themselves count as `left`. Raises
+        Rejected (NODE_DRAINING) while another drain is running.
+
         A working gateway raises Unavailable (CHANGE_REFUSED) if no other gateway can serve its clients, unless you pass
         `force`. If that situation arises during the drain, the remaining sessions stay, and the drain is undone
         automatically.
@@ -719,8 +722,8 @@ class Node(NodeApi, Unique):
     async def undrain(self) -> None:
         """Undo a drain, so that the node accepts sessions again. Sessions that have moved stay where they are.
 
-        A drain in progress is stopped first, and counts the remaining sessions as failed. A sticky node resumes
-        renewing its sessions. Raises Unavailable if the node is stopping.
+        A drain in progress is stopped first, and counts the remaining sessions as failed. A client that has had its
+        notice may still leave. A sticky node resumes renewing its sessions. Raises Unavailable if the node is stopping.
         """
         await self._bridge.run(self._opened().drain.undo(self._requests))
 

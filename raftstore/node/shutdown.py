@@ -124,6 +124,7 @@ class Shutdown:
         return True
 
     async def _drain_before_stop(self) -> None:
+        await self._drain.outlast_notices()
         try:
             progress = await self._drain.run(self._runtime.requests, None)
         except RaftstoreError as problem:

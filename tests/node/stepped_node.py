@@ -9,6 +9,7 @@ from raftstore.core.proposals import Answer, Request, error_of
 from raftstore.host.dispatch import Dispatcher
 from raftstore.members import LEVEL_SERVED
 from raftstore.node.requests.session_locks import SessionLocks
+from raftstore.node.serving.application import Application
 from raftstore.node.serving.attached_gateway import AttachedGateway
 from raftstore.ownership import StateMachine
 from raftstore.types import OpId
@@ -29,12 +30,16 @@ class SteppedNode:
         self.core = SimpleNamespace(why_not_taken=lambda: None, replica=self.rig.replica, config=config)
         self.core.is_cut_off = lambda: True  # So nothing waits for an election.
         self.releaser = self
+        self.clock = self.rig.clock
         self.dispatcher = Dispatcher()
         self.gateway = AttachedGateway()
         self.session_locks = SessionLocks()
         self.kept_values = SimpleNamespace(wait_saved=AsyncMock())  # No stop has left values on the disk.
         self.application = SimpleNamespace(
-            resumes_every_arrival=lambda: True, needs_release=lambda: True, room_to_release=nullcontext
+            resumes_every_arrival=lambda: True,
+            needs_release=lambda: True,
+            room_to_release=nullcontext,
+            handles=Application(),
         )
         self.kinds: list[str] = []
         self.begun: list[str] = []

@@ -28,6 +28,7 @@ from raftstore.host.arguments import last_value_from
 from raftstore.host.callbacks import HostCallbacks, Options
 from raftstore.host.dispatch import Dispatcher
 from raftstore.host.handle import BaseHandle
+from raftstore.host.notices import Notice
 from raftstore.host.pacing import ReleasePacer
 from raftstore.host.release_window import ReleaseWindow, run_one_by_one
 from raftstore.system import backlog
@@ -105,6 +106,10 @@ class Application:
     def announce(self, handle: BaseHandle, vetoed: BaseHandle | None) -> None:
         """Give the program the handle of a session that has arrived."""
         self._post(partial(self._callbacks.announce, handle, vetoed))
+
+    def give_notice(self, handle: BaseHandle, notice: Notice) -> None:
+        """Tell the program where it should send a handle's client."""
+        self._post(partial(self._callbacks.give_notice, handle, notice))
 
     def release(
         self, handle: BaseHandle, confirm: Confirm, repeat: Callable[[], object], context: Context | None

@@ -20,6 +20,7 @@ from functools import partial
 from raftstore.client.reading import session_from
 from raftstore.host.end_reasons import LIVES_ON, Outlook
 from raftstore.host.handle import DETACHED, BaseHandle, MakeHandle, Writes
+from raftstore.host.notices import Notice
 from raftstore.host.worker.application import WORKER_STOPPING, Application
 from raftstore.host.worker.link import NodeLink
 from raftstore.protocol.worker_wire import Message
@@ -81,6 +82,7 @@ class Held:
     handle: BaseHandle
     remote: Remote
     vetoed: Held | None = None  # the previous handle whose veto an arrival inherits, while it waits
+    notice: Notice | None = None  # the last one, which waits until the program has the handle
     is_confirmed: bool = False
     is_referenced: bool = True  # until the node has been told that the program has let go of it
 
@@ -186,6 +188,8 @@ class HeldHandles:
         deliver(held.handle)
         if ended_for:
             self.end(held, ended_for)
+        elif held.notice is not None:
+            self.noticed(held.link, held.number, held.notice)
 
     def arrived(self, link: NodeLink, event: Message) -> None:
         self.open(link, event, self._announce, self._failed.get(event["session"]["session_id"]))
@@ -206,6 +210,13 @@ class HeldHandles:
         if held is not None:  # Otherwise the confirmation crossed this event in flight.
             self.expired_in_stop += reason == TTL_EXPIRED and held.handle.reason == WORKER_STOPPING
             self.end(held, reason, outlook)
+
+    def noticed(self, link: NodeLink, number: int, notice: Notice) -> None:
+        if (held := self._by_number.get((link, number))) is not None:
+            held.notice = notice
+            if held.remote.state is State.SERVED:
+                self._bridge.send_answers()  # The caller must get its handle before `on_notice` does.
+                self._application.give_notice(held.handle, notice)
 
     def forget(self, link: NodeLink, number: int) -> None:
         if held := self._by_number.get((link, number)):

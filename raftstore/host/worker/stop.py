@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from copy import copy
 
-from raftstore.host import dispatch
+from raftstore.host import dispatch, notices
 from raftstore.host.worker.application import Application
 from raftstore.host.worker.held import HeldHandles
 from raftstore.host.worker.link import WORKER_SILENCE_MAX_S, NodeLink
@@ -25,6 +25,20 @@ log = logging.getLogger("raftstore.worker")
 WORKER_LAST_ANSWER_S = 0.5  # How long a worker that has run out of time waits for the node to read its confirmations.
 
 _POLL_S = 0.1  # how often it checks whether the application's loop is closed
+
+
+async def send_clients_away(link: NodeLink | None) -> None:
+    """Have the node give each handle its notice, and wait until all clients have left or had their grace period."""
+    if link is None:
+        return
+    try:
+        async with asyncio.timeout(notices.NOTICE_MAX_MS / 1_000 + WORKER_LAST_ANSWER_S):
+            answer = await link.ask({"op": "drain"})
+    except TimeoutError:
+        log.warning("this worker is stopping, and its node has not reported the end of the notices")
+        return
+    if answer is not None and "error" in answer:
+        log.warning("this worker is stopping without notices, because its node has refused them: %s", answer["error"])
 
 
 class Stop:

@@ -3,7 +3,7 @@
 | a session moves because | on the node that loses it | on the node that gets it |
 |---|---|---|
 | a caller says so | `migration.py` | |
-| its node is drained | `drain.py`, `bulk_moves.py` | |
+| its node is drained | `drain.py`, `notices.py`, `bulk_moves.py` | |
 | its client has arrived elsewhere | `hand_over.py` | a call (`../calls/`) |
 | its node is lost | | `takeover.py`, which waits as `outages.py` says |
 

@@ -13,17 +13,21 @@ second owner. Many migrations share one operation (`bulk_moves.py`).
 import asyncio
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from copy import copy
 from functools import partial
 from itertools import batched
+from math import inf
+from typing import override
 
 from raftstore.core.proposals import Request, Requests
 from raftstore.errors import InvalidArgument, OutcomeUnknown, RaftstoreError, Rejected, Unavailable
+from raftstore.host import notices
 from raftstore.host.losses import Losses
 from raftstore.node.moves.bulk_moves import BulkMoves, Candidate
 from raftstore.node.moves.migration import migrate, resume_unclaimed, unclaimed_session
+from raftstore.node.moves.notices import NoticePace, Notices
 from raftstore.node.moves.successors import owner_of, successors
 from raftstore.node.requests import polling
 from raftstore.node.requests.overload import why_not_taken
@@ -64,6 +68,10 @@ NO_SUCCESSOR = "no other node can take sessions now"
 HOW_TO_FORCE = "Fix that first, or drain it anyway with --force (`force` in the API)"
 
 
+class _NoticeOwedError(Exception):
+    """The session has got a handle since its turn came, which must have its grace period first."""
+
+
 class DrainBase(ABC):
     """The drain interface that both strategies implement."""
 
@@ -92,6 +100,15 @@ class DrainBase(ABC):
     def check_still_wanted(self, request: Request) -> None:  # noqa: B027 - a sticky node moves no sessions
         """Raise if this request is a drain move that has waited for its release and should no longer start."""
 
+    async def outlast_notices(self) -> None:  # noqa: B027 - a sticky node gives no notices
+        """Wait for the end of a running drain if it gives notices, because its clients rely on their deadlines."""
+
+    async def send_away(self, served: Callable[[], list[str]], is_served: Callable[[str], bool]) -> None:  # noqa: B027
+        """Give notice to the sessions of a worker that is about to stop, and wait until they have left or are due.
+
+        This neither drains the node nor moves a session, because the worker may stop alone.
+        """
+
     def _is_drained(self) -> bool:
         record = self._runtime.machine.nodes.get(self._runtime.node_id)
         return record is not None and record.draining
@@ -118,6 +135,9 @@ class Drain(DrainBase):
         self._is_forced = False
         self._waits_for_elections = True  # until one has taken too long
         self._lacks_successor: str | None = None  # why the last drain was aborted, if no fit gateway was left
+        self._notice_pace = NoticePace(runtime)
+        self._notices_until_ns: float = inf  # when the last grace period must end
+        self._notices = self._new_notices()
 
     def progress(self) -> DrainProgress | None:
         """Return the progress of the last drain for the node's status, or None if there has been none."""
@@ -147,7 +167,15 @@ class Drain(DrainBase):
             raise _refusal(why)
         self._requests = requests.with_priority()
         self._bulk = BulkMoves(runtime, self._requests)
-        progress: DrainProgress = {"running": True, "moved": 0, "failed": 0, "remaining": 0, "last_problem": None}
+        self._notices = self._new_notices()
+        progress: DrainProgress = {
+            "running": True,
+            "left": 0,
+            "moved": 0,
+            "failed": 0,
+            "remaining": 0,
+            "last_problem": None,
+        }
         self._progress = progress
         self._has_ended = asyncio.Event()
         try:
@@ -162,6 +190,7 @@ class Drain(DrainBase):
             if self._lacks_successor and not is_done and not was_drained:
                 await self._roll_back(progress, self._lacks_successor)
         finally:
+            self._notices.close()
             progress["running"] = False
             self._has_ended.set()
         return progress
@@ -172,7 +201,8 @@ class Drain(DrainBase):
         problems = failed + skipped + losses.as_sentence()
         level = logging.WARNING if problems else logging.INFO
         moved = counted(progress["moved"], "session")
-        log.log(level, "%s has moved %s to other nodes%s", self._runtime.node_id, moved, problems)
+        left = f", after {counted(progress['left'], 'client')} had left unforced" if progress["left"] else ""
+        log.log(level, "%s has moved %s to other nodes%s%s", self._runtime.node_id, moved, left, problems)
 
     async def undo(self, requests: Requests) -> None:
         """Accept sessions again, and wait for the moves that have already started.
@@ -190,10 +220,56 @@ class Drain(DrainBase):
         if request.op is not ops.freeze or request.field("reason") != "DRAIN":
             return
         self._check_not_aborted()
+        if self._notices.is_owed(request.field("session_id")):
+            raise Rejected(Reason.VERSION_MISMATCH, detail="the session has a new handle")
         target = request.field("to")
         # Another gateway is fit, so the drain picks a new target.
         if self._is_too_unfit(_fitness_of(self._runtime, target)):
             raise Rejected(Reason.NODE_NOT_LIVE, detail=f"{target} can no longer serve clients")
+
+    # --- notices ------------------------------------------------------------------------------------------------------
+    @override
+    def note_stop(self) -> None:
+        super().note_stop()
+        self._notices_until_ns = min(self._notices_until_ns, self._end_of_a_stops_notices_ns())
+
+    @override
+    async def outlast_notices(self) -> None:
+        if self._notices.is_used:
+            await self._has_ended.wait()
+
+    @override
+    async def send_away(self, served: Callable[[], list[str]], is_served: Callable[[str], bool]) -> None:
+        its_notices = Notices(
+            self._runtime,
+            self._notice_pace,
+            has_left=lambda session_id: not is_served(session_id),
+            left_s=partial(self._left_for_notices_s, self._end_of_a_stops_notices_ns()),
+            is_called_off=lambda: not successors(self._runtime, without=self._runtime.node_id).weights,
+        )
+        try:
+            while owed := list(filter(its_notices.is_owed, served())):  # Its last calls may still open handles.
+                its_notices.add(owed)
+                for _ in owed:
+                    await its_notices.next_due()
+        finally:
+            its_notices.close()
+
+    def _new_notices(self) -> Notices:
+        runtime = self._runtime
+        return Notices(
+            runtime,
+            self._notice_pace,
+            has_left=lambda session_id: living(runtime, session_id, runtime.node_id) is None,
+            left_s=self._left_for_notices_s,
+            is_called_off=lambda: self._why_aborted() is not None,
+        )
+
+    def _end_of_a_stops_notices_ns(self) -> int:
+        return self._runtime.clock.now_ns() + notices.NOTICE_MAX_MS * 1_000_000
+
+    def _left_for_notices_s(self, until_ns: float = inf) -> float:
+        return (min(until_ns, self._notices_until_ns) - self._runtime.clock.now_ns()) / 1e9
 
     # --- whether sessions may leave -----------------------------------------------------------------------------------
     def _is_too_unfit(self, fitness: Fitness) -> bool:
@@ -276,7 +352,8 @@ class Drain(DrainBase):
             left = await self._await_fetches(progress, mine)
             if not runtime.application.needs_release():
                 left = await self._move_in_parts(progress, left)
-            await for_each(left, partial(self._hand_over, progress))
+            self._notices.add(left)
+            await for_each(range(len(left)), lambda _: self._hand_over_next(progress))
         else:
             await self._let_follow_anchor(progress, mine, runtime.gateway.steering.anchor)
 
@@ -363,6 +440,15 @@ class Drain(DrainBase):
             await asyncio.sleep(FETCH_POLL_S)
         return mine
 
+    async def _hand_over_next(self, progress: DrainProgress) -> bool:
+        """Settle whichever session is due next, so that no task is tied to one during its grace period."""
+        while True:
+            session_id = await self._notices.next_due()
+            try:
+                return await self._hand_over(progress, session_id)
+            except _NoticeOwedError:
+                self._notices.add((session_id,))
+
     async def _hand_over(self, progress: DrainProgress, session_id: str) -> bool:
         try:
             # The wait comes before the session is read, because its client may change it meanwhile.
@@ -370,6 +456,8 @@ class Drain(DrainBase):
                 has_moved = await self._move_away(session_id)
             if has_moved or self._was_fetched(session_id):
                 progress["moved"] += 1
+            elif owner_of(self._runtime, session_id) is not None:
+                progress["left"] += 1
         except RaftstoreError as problem:
             progress["failed"] += 1
             progress["last_problem"] = f"{session_id}: {problem}"
@@ -395,9 +483,12 @@ class Drain(DrainBase):
             record = await self._when_movable(session_id)
             if record is None:
                 break
-            target = self._successors().preferred_node(session_id)
+            target = self._notices.target_of(session_id, self._successors())
             if target is None:
                 raise Rejected(Reason.NODE_NOT_LIVE, detail=NO_SUCCESSOR)
+            if self._notices.is_owed(session_id):
+                raise _NoticeOwedError
+            self._notices.repeat_if_outdated(session_id, self._successors())
             try:
                 if tries_left < MOVE_TRIES - 1:
                     await migrate(

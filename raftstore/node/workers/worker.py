@@ -10,6 +10,7 @@ from raftstore.errors import Rejected
 from raftstore.host import dispatch
 from raftstore.host.end_reasons import LIVES_ON, Outlook, event_fields
 from raftstore.host.handle import WORKER_LOST, BaseHandle
+from raftstore.host.notices import Notice
 from raftstore.node.handles.entries import HandleEntry
 from raftstore.node.handles.holder import HandleHolder
 from raftstore.node.handles.states import Event, State
@@ -79,6 +80,7 @@ class RemoteWorker(HandleHolder):
     ) -> None:
         super().__init__(node, node._runtime.registry, ttl_ms, keep_alive)
         self._send = send
+        self._drain = node._runtime.drain
         self._name = f"a worker of {self.requests.asked_by}" + (f" (process {pid})" if pid else "")
         self._losses = 0  # how many calls of `lose` are still going through their handles
         self._is_counted_lost = False  # Calls that finish while it is still silent cause no further loss.
@@ -122,6 +124,11 @@ class RemoteWorker(HandleHolder):
         self._send({"event": "arrival", **self.hand_out(arrival)})
         if vetoed is not None:  # Only now, so that the worker can see whose veto the arrival inherits.
             self.forget(vetoed)
+
+    def give_notice(self, handle: BaseHandle, notice: Notice) -> None:
+        left_ms = max(0, int((notice.deadline - asyncio.get_running_loop().time()) * 1_000))
+        fields = {"node": notice.node_id, "public_address": notice.public_address, "left_ms": left_ms}
+        self._send({"event": "notice", "handle": cast("RemoteHandle", handle).number, **fields})
 
     def find(self, number: int) -> RemoteHandle | None:
         """Return a handle of this worker, or None if it is released."""
@@ -342,6 +349,18 @@ class RemoteWorker(HandleHolder):
         if self._handles_at_leave is None:
             self._handles_at_leave = len(self._handles)
         self.registry.arrivals.remove_taker(self)
+
+    async def send_clients_away(self) -> None:
+        """Give each of the worker's handles its notice, and wait until all have ended or had their grace period."""
+        self.leave()
+        await self._drain.send_away(self._served_sessions, self._serves)
+
+    def _served_sessions(self) -> list[str]:
+        return [handle.session_id for handle in self._handles.values() if self._serves(handle.session_id)]
+
+    def _serves(self, session_id: str) -> bool:
+        entry = self.registry.index.live.get(session_id)
+        return entry is not None and entry.holder is self
 
     def values_in_doubt(self) -> int:
         """Return how many of the worker's last values are waiting here, unless the node can save them right away."""

@@ -62,7 +62,7 @@ EXEMPT = {  # patterns for the end of a name, by reason
     ),
     "The simulator does not run this code.": (
         *("node.http.*", "transport.*", "limits.api_*", "callback_threads.*", "pinned_disk.*", "FILE_THREADS_MAX"),
-        *("health_port.*", "audit.retention.*", "audit.gzip_blocks.*"),
+        *("health_port.*", "audit.retention.*", "audit.gzip_blocks.*", "NOTICE_THREADS_MAX"),
     ),
     "It is the threshold of a warning, which refuses nothing.": ("inodes.*", "audit.growth.*", "LOSSES_NAMED_MAX"),
     "It limits a tool that reads files, and not the node.": (

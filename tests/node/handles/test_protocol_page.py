@@ -23,7 +23,7 @@ def requests_on_the_page():
 
 def keys_in(cell):
     """Return the names in a cell, without those of requests and events, which an explanation may mention."""
-    return set(re.findall(r"`([a-z_]+)`", cell)) - {"id", "arrival", *ACCEPTED}
+    return set(re.findall(r"`([a-z_]+)`", cell)) - {"id", "arrival", "notice", *ACCEPTED}
 
 
 def test_the_page_lists_each_request():
@@ -48,8 +48,9 @@ async def test_the_page_lists_the_keys_of_each_response():
 
     alice = {"session_id": "alice"}
     async with opened("Node") as node, bare(node) as worker:
-        for op in ("one_by_one", "ping", "deadline"):
+        for op in ("one_by_one", "ping", "deadline", "drain"):
             await ask(op)
+        await ask("notices", notice_ms=1)
         await ask("blocked", is_blocked=False)
         session = (await ask("login", **alice, binding=address()._asdict()))["session"]
         await ask("get", **alice)
