@@ -13,7 +13,7 @@ import uvloop
 
 from raftstore.local import local_cluster
 from raftstore.system.clock import SystemClock
-from tests.plugins.virtual_clock.seeds import seeded_nodes
+from raftstore.testing.virtual_clock.seeds import seeded_nodes
 
 LONG_S = 200
 WORK_S = 0.05

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from os import O_RDONLY, close, listdir, open, read
 from time import clock_gettime_ns
 
-from tests.plugins.virtual_clock.clock import CLOCK
+from raftstore.testing.virtual_clock.clock import CLOCK
 
 STEP_S = 0.005
 REST_S = 0.02  # between checks while the test computes, because each one takes the GIL from it
@@ -28,7 +28,7 @@ class Pacer:
         self._stop.acquire()
         self._stopped.acquire()
         self._is_pacing = False
-        self._used_ns: dict[threading.Thread, int] = {}
+        self._used_ns: dict[int, int] = {}  # by the id of the thread
         _thread.start_new_thread(self._run, ())
 
     def stop(self) -> None:
@@ -56,12 +56,11 @@ class Pacer:
 
     def _all_sleep(self, threads: set[threading.Thread]) -> bool:
         """A thread that waits for the GIL sleeps too, so it must also have used no CPU time since the last step."""
-        if any(thread.native_id is None for thread in threads):
+        ids = [thread.native_id for thread in threads if thread.native_id is not None]
+        if len(ids) < len(threads):
             return False
-        before, self._used_ns = self._used_ns, {thread: _cpu_ns(thread.native_id) for thread in threads}
-        return before == self._used_ns and not any(
-            _state(f"/proc/self/task/{thread.native_id}") in WORKING for thread in threads
-        )
+        before, self._used_ns = self._used_ns, {thread_id: _cpu_ns(thread_id) for thread_id in ids}
+        return before == self._used_ns and not any(_state(f"/proc/self/task/{one}") in WORKING for one in ids)
 
 
 def _cpu_ns(thread_id: int) -> int:

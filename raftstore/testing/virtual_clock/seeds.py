@@ -10,20 +10,28 @@ from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from random import Random
+from typing import TYPE_CHECKING
 
 import pytest
+
+if TYPE_CHECKING:
+    from raftstore.config import ClusterConfig
+    from raftstore.node.environment import Environment
+    from raftstore.system.clock import Clock
 
 
 @contextmanager
 def seeded_nodes(test_id: str) -> Iterator[None]:
-    # not at the top, because tests/conftest.py must prepare these imports
+    # not at the top, because a project's conftest.py may have to prepare these imports
     from raftstore.node.environment import PRODUCTION
     from raftstore.node.runtime import Runtime
 
-    starts = defaultdict(itertools.count)
+    starts: defaultdict[str, Iterator[int]] = defaultdict(itertools.count)
     initialize = Runtime.__init__
 
-    def initialize_with_seed(self, config, node_id, insecure, clock, environment):
+    def initialize_with_seed(
+        self: Runtime, config: ClusterConfig, node_id: str, insecure: bool, clock: Clock, environment: Environment
+    ) -> None:
         if environment.random_bits is PRODUCTION.random_bits:  # The simulator brings its own.
             rng = Random(f"{test_id} {node_id} {next(starts[node_id])}")
             environment = dataclasses.replace(environment, random_bits=rng.getrandbits)

@@ -34,6 +34,8 @@ class Wait:
 class VirtualClock:
     def __init__(self) -> None:
         self.is_on = False
+        self.period: int | None = None  # differs each time that the clock is switched on, and is None while it is off
+        self._periods = itertools.count()
         self._reset()
 
     def _reset(self) -> None:
@@ -52,11 +54,13 @@ class VirtualClock:
         """Start at the real time, and ignore the threads and processes that exist already."""
         self._reset()
         self.busy.add(threading.current_thread())
+        self.period = next(self._periods)
         self.is_on = True
 
     def switch_off(self) -> None:
         with self._lock:
             self.is_on = False
+            self.period = None
             self._end_waits(due_ns=math.inf)
 
     def deadline_ns(self, timeout_s: float | None) -> float:
