@@ -207,7 +207,8 @@ def steady_on_the_real_clock(request: pytest.FixtureRequest) -> Iterator[None]:
     from tests.support.effort import with_steady_leader
 
     def write_steady_cluster(directory: Path, nodes: Any, **settings: Any) -> Any:
-        if len(nodes) > 1:  # A single node cannot lose its majority, and would only restart more slowly.
+        # A single node cannot lose its majority, and would only restart more slowly.
+        if len(nodes) > 1 and not isinstance(settings.get("timing"), str):
             settings["timing"] = with_steady_leader(settings.get("timing", {}))
         return write_cluster(directory, nodes, **settings)
 

@@ -81,3 +81,5 @@ def test_the_wheel_from_the_source_archive_has_every_file(tmp_path):
     for name, source in PROGRAMS.items():
         assert Path(paths[name]).is_relative_to(tmp_path / "installed")
         assert Path(paths[name]).read_bytes() == source.read_bytes()
+    users_test = ["-m", "pytest", "-p", "raftstore.testing.virtual_clock", paths["recipes/test_my_server.py"]]
+    subprocess.run([sys.executable, *users_test, "--strict-markers"], cwd=tmp_path / "installed", check=True)

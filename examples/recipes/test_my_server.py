@@ -1,6 +1,6 @@
-"""Takes a client through a partition and a node's death.
+"""Takes a client through a partition, a crash and a restart.
 
-Run it with pytest and pytest-asyncio.
+Run it with pytest-asyncio: pytest -p raftstore.testing.virtual_clock
 """
 
 import pytest
@@ -11,19 +11,22 @@ BINDING = Binding("tunnel-1", "udp", "198.51.100.7:51820")
 
 
 @pytest.mark.asyncio
-@pytest.mark.parametrize("dies", [False, True])
-async def test_a_client_outlives_its_node(dies: bool) -> None:
+@pytest.mark.virtual_clock
+async def test_a_client_outlives_its_nodes() -> None:
     async with local_cluster(3) as nodes:
         # Start your own server on each node instead.
-        vpn1, vpn2, _ = (SessionHost(node) for node in nodes.values())
+        vpn1, vpn2, vpn3 = (SessionHost(node) for node in nodes.values())
         first = await vpn1.login("alice", binding=BINDING, value=b"saved")
 
-        nodes["vpn-1"].isolate({"vpn-2", "vpn-3"})
-        if dies:
-            # Without the partition this would be graceful, and save the last values.
-            await nodes["vpn-1"].stop()
+        await nodes.partition("vpn-1")
+        second = await vpn2.reconnect(await vpn2.get("alice"), binding=BINDING, counter=1)
+        assert second.is_live and not first.is_live
+        await nodes.heal()
 
-        session = await vpn2.get("alice")
-        second = await vpn2.reconnect(session, binding=BINDING, counter=1)
-        assert second.is_live and second.value == b"saved"
-        assert not first.is_live
+        await nodes.crash("vpn-2")
+        third = await vpn3.reconnect(await vpn3.get("alice"), binding=BINDING, counter=2)
+        assert third.is_live and not second.is_live
+
+        vpn2 = SessionHost(await nodes.restart("vpn-2"))
+        fourth = await vpn2.reconnect(await vpn2.get("alice"), binding=BINDING, counter=3)
+        assert fourth.value == b"saved" and not third.is_live

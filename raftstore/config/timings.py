@@ -76,11 +76,16 @@ def expand_shorthand(changes: Mapping[str, int | str]) -> dict[str, int | str]:
     others = dict(changes)
     if SHORTHAND not in others:
         return others
-    name = others.pop(SHORTHAND)
+    timing = timing_named(others.pop(SHORTHAND))
+    return {**timing.settings, **others}
+
+
+def timing_named(name: object) -> Timing:
+    """Return the timing with this name. Raises ConfigError if there is none."""
     timing = TIMINGS.get(str(name).lower())
     if timing is None:
         raise ConfigError(f"{SHORTHAND}: there is no timing {name!r}. Use one of: {', '.join(TIMINGS)}")
-    return {**timing.settings, **others}
+    return timing
 
 
 def timing_of(settings: Mapping[str, int | str]) -> Timing | None:

@@ -20,7 +20,7 @@ PROGRAMS = {
     "recipes/shards.py": "Spreads sessions over several clusters.",
     "recipes/slot_addresses.py": "Computes a device's inner address from its slot.",
     "recipes/test_lost_lease.py": "Tests what your server does when it loses a session.",
-    "recipes/test_my_server.py": "Tests your server through a partition and a node's death.",
+    "recipes/test_my_server.py": "Tests your server through a partition, a crash and a restart.",
 }
 
 # The name of each file, and what it is for. All but the programs are in this folder.

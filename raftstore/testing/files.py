@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from raftstore.config import ClusterConfig
+from raftstore.config.timings import SHORTHAND, timing_named
 from raftstore.errors import TransportError
 from raftstore.system.socket_paths import UNIX_PATH_BYTES_MAX
 from raftstore.transport.certs import create_ca, issue_node
@@ -44,6 +45,7 @@ def write_cluster(directory: Path, nodes: Mapping[str, Mapping[str, Any]], **set
     """Write cluster.conf and all certificates of a new cluster into `directory`, and return the configuration.
 
     `nodes` has the other keys of the [[node]] table for each id. `settings` are all other keys of cluster.conf.
+    `timing` may also be the name of a timing.
     """
     config = write_config(directory / CONFIG_NAME, nodes, **settings)
     ca = create_ca(config.cluster)
@@ -56,6 +58,8 @@ def write_cluster(directory: Path, nodes: Mapping[str, Mapping[str, Any]], **set
 def write_config(path: Path, nodes: Mapping[str, Mapping[str, Any]], **settings: Any) -> ClusterConfig:
     """Like `write_cluster`, but without certificates. `path` is the file to write."""
     given = {"cluster": "local", **settings, "storage": {**SMALL_DISK, **settings.get("storage", {})}}
+    if isinstance(name := given.get(SHORTHAND), str):
+        given[SHORTHAND] = dict(timing_named(name).keys)
     tables: list[tuple[str, Mapping[str, Any]]] = [
         ("", {key: value for key, value in given.items() if not isinstance(value, Mapping)})
     ]

@@ -18,9 +18,8 @@ from raftstore.testing.waiting import until
 from tests.node.handles.rig import address, servers
 
 
-@pytest.mark.parametrize("dies", [False, True])
-async def test_the_test_of_ones_own_server_passes(dies):
-    await own_test.test_a_client_outlives_its_node(dies)
+async def test_the_test_of_ones_own_server_passes():
+    await own_test.test_a_client_outlives_its_nodes()
 
 
 @pytest.mark.parametrize("peers", [{"vpn2"}, "vpn-2"])

@@ -108,7 +108,7 @@ async def test_servers_on_loopback_answer_until_their_lease_ends(nodes):
         for _ in range(100):
             writer.write(b"t")
             assert (await ping(), await asyncio.wait_for(reader.read(1), 0.01)) == (b"u", b"t")
-        nodes.partition("vpn-1")
+        await nodes.partition("vpn-1")
         await handle.wait_ended()
         writer.write(b"t")
         assert await reader.read(1) == b""
