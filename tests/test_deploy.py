@@ -11,16 +11,17 @@ import pytest
 
 from raftstore import deploy
 from raftstore.host.dispatch import STOP_RELEASES_MAX_MS
+from raftstore.host.notices import NOTICE_MAX_MS
 
 ROOT = Path(__file__).parents[1]
 UNIT = deploy.path(deploy.UNIT)
 
 
-def test_each_grace_period_has_room_for_the_releases_of_workers_and_their_node() -> None:
+def test_each_grace_period_has_room_for_a_pod_whose_workers_give_notice() -> None:
     files = [UNIT, *ROOT.glob("deploy/compose*.yaml"), *ROOT.glob("raftstore/deploy/kubernetes/*.yaml")]
     pattern = r"(?:TimeoutStopSec=|stop_grace_period: |terminationGracePeriodSeconds: )(\d+)"
     periods_s = [int(seconds) for file in files for seconds in re.findall(pattern, file.read_text())]
-    assert len(periods_s) >= 3 and min(periods_s) > 2 * STOP_RELEASES_MAX_MS / 1_000
+    assert len(periods_s) >= 3 and min(periods_s) > (NOTICE_MAX_MS + 2 * STOP_RELEASES_MAX_MS) / 1_000
 
 
 def test_systemd_accepts_the_unit(tmp_path: Path) -> None:

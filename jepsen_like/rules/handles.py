@@ -38,6 +38,7 @@ STOP_SAVES = _rule("stop-saves", "A graceful stop saves each last value while re
 KEPT_VALUE = _rule("kept-value", "A stop without a majority saves its last values after the start.")
 SERVED_IN_LINE = _rule("served-in-line", "In a drain, a client is served until shortly before its release.")
 RENEWED_IN_LINE = _rule("renewed-in-line", "In a drain, a lasting session is renewed until it has moved.")
+NOTICE = _rule("notice", "A drain waits out its notice, and moves to the announced node.")
 CUT_OFF = _rule("cut-off", "The handles of a cut-off node end before the next ones begin.")
 CUT_OFF_REFUSES = _rule("cut-off-refuses", "A cut-off node refuses logins and reconnects.")
 LOST_NODE = _rule("lost-node", "A paused or killed node's handles end before the next ones begin.")

@@ -52,6 +52,10 @@ CHECKS: dict[str, str] = {
     "needless_move": "A client or the virtual IP is taken from a healthy gateway without a cause.",
     "node_failed": "A node's own checks stop it.",
     "not_fetched": "A gateway leaves a client elsewhere, although it knows that the packets arrive here.",
+    "notices": (
+        "A notice ends its handle, is missing, or names a lost node. A drain moves a session before its deadline or to "
+        "another node than announced, or takes longer than its clients need or their deadlines allow."
+    ),
     "old_read": "A thread of a previous leader reads stale data.",
     "open_release": (
         "A node binds a session that another one may be taking, or leaves meanwhile. A release stays open although "

@@ -13,6 +13,8 @@ from raftstore import Session
 
 Message = dict[str, Any]
 
+NOTICE_MS = 2_000  # of a puppet with the option `on_notice`
+
 # The reasons with which a healthy build ends handles on a slow machine. After a pause, the reason comes a moment late.
 # WORKER_LOST is not among them, because a worker that has missed its deadline notices that before its node does.
 _LAPSES = (None, "LEASE_LAPSED", "LOOP_STALLED", "CONNECTION_LOST")
@@ -28,6 +30,8 @@ class Sight:
     is_live: bool = False
     reason: str | None = None
     live_s: float = 0.0  # before the last check that found it live
+    ended_s: float | None = None  # after the first check that found it not live
+    announced: str | None = None  # the node that its last notice has named
     releases: int = 0  # how many calls of `on_release` have begun
     released_s: float | None = None  # before `on_release` first returned
 

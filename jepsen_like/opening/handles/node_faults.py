@@ -10,14 +10,15 @@ from typing import Any
 
 from jepsen_like.opening.handles.clients import WAYS, Client, Proof, outcome_of
 from jepsen_like.opening.handles.ends import ROUNDING_S, kick, require_no_return, watch
+from jepsen_like.opening.handles.messages import NOTICE_MS
 from jepsen_like.opening.handles.moves import use_stale_handle
 from jepsen_like.opening.handles.races import PAIRS_OF_PROOFS, Racer, race
 from jepsen_like.opening.handles.refusals import replay
 from jepsen_like.opening.handles.script import Script, scene
-from jepsen_like.opening.handles.servers import Handle, Refusal, Server
+from jepsen_like.opening.handles.servers import Handle, Refusal, Server, eventually
 from jepsen_like.opening.handles.stage import LEASE_S, NODES
 from jepsen_like.opening.handles.worker_faults import leaving_clients, queueing_clients, saved_client
-from jepsen_like.opening.scenes import Turn, together
+from jepsen_like.opening.scenes import Missed, Turn, together
 from jepsen_like.rules import handles as rules
 from jepsen_like.rules.rule import Rule
 from raftstore import Reason
@@ -232,6 +233,33 @@ async def drained_node(script: Script) -> None:
     clients[0].require(rules.DRAINED_END, outcome is None, f"{drained} has refused to end it")
 
 
+@scene(rules.NOTICE, rules.ONE_HANDLE, turn=Turn.ALONE)
+async def drain_with_notice(script: Script) -> None:
+    """A follower is drained, and its worker has `on_notice`. One client obeys, and another one stays."""
+    node = await script.follower()
+    async with script.own_worker(node, "on_notice") as worker:
+        obeying, staying = [await Client.at(script, worker) for _ in range(2)]
+
+        async def has_heard() -> bool:
+            sight = await obeying.handle.look()
+            return sight.announced is not None or not sight.is_live
+
+        async def obey() -> None:
+            await eventually(has_heard, "a notice comes")
+            if (announced := (await obeying.handle.look()).announced) is not None:
+                await obeying.move(Client.reconnect, script.stage.server_at(announced))
+
+        began_s = time.monotonic()
+        await together(script.drain_busy_node(node), obey())
+        sight = await staying.look(staying.handle)
+        if sight.ended_s is None or sight.has_lapsed:
+            raise Missed("the drain has not moved the client that stayed")
+        served_ms = (sight.ended_s - began_s) * 1_000
+        await staying.expect(rules.NOTICE, served_ms >= NOTICE_MS, f"its handle has ended after {served_ms:.0f} ms")
+        owner = (await staying.get(worker)).owner
+        await staying.expect(rules.NOTICE, owner == sight.announced, f"it is at {owner}, and not at {sight.announced}")
+
+
 @scene(rules.LAST_VALUE, rules.STOP_SAVES, rules.RELEASE_FIRST, turn=Turn.ALONE)
 async def stopped_node(script: Script) -> None:
     """A follower stops gracefully, and its clients reconnect at the leader. One server's releases queue for a lock."""
@@ -268,4 +296,4 @@ SCENES = [
     drained_node,
     stopped_node,
 ]
-OF_WORKERS = [stopped_node_of_a_paused_worker]
+OF_WORKERS = [drain_with_notice, stopped_node_of_a_paused_worker]

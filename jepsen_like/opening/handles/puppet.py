@@ -18,11 +18,12 @@ from contextlib import AsyncExitStack, nullcontext, suppress
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from jepsen_like.opening.handles.messages import Message, Sight, fields_of, line_of
+from jepsen_like.opening.handles.messages import NOTICE_MS, Message, Sight, fields_of, line_of
 from raftstore import (
     Binding,
     Host,
     InvalidArgument,
+    Notice,
     OutcomeUnknown,
     Rejected,
     Session,
@@ -58,6 +59,8 @@ class _Held:
         self.sight.reason = self.handle.reason
         if self.sight.is_live:
             self.sight.live_s = now_s
+        else:
+            self.sight.ended_s = self.sight.ended_s or time.monotonic()
 
     def described(self) -> Message:
         return {"number": self.number, "began_s": self.began_s, "session": fields_of(self.handle.session)}
@@ -81,6 +84,8 @@ class Puppet:
             on_release=self._on_release if "on_release" in options else None,
             release_veto="no_veto" not in options,
             on_arrival=self._on_arrival if "on_arrival" in options else None,
+            on_notice=self._on_notice if "on_notice" in options else None,
+            notice_ms=NOTICE_MS,
         )
 
     # --- the host -----------------------------------------------------------------------------------------------------
@@ -202,6 +207,9 @@ class Puppet:
 
     def _on_arrival(self, handle: SessionHandle) -> None:
         self._arrivals.setdefault(handle.session_id, self._hold(handle).described())
+
+    def _on_notice(self, handle: SessionHandle, notice: Notice) -> None:
+        self._hold(handle).sight.announced = notice.node_id
 
     async def _on_release(self, handle: SessionHandle) -> bytes | None:
         held = self._hold(handle)

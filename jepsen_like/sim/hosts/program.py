@@ -19,7 +19,7 @@ from jepsen_like.sim.hosts.end_watch import check_told
 from jepsen_like.sim.machine.virtual_time import MS, SimLoop
 from jepsen_like.sim.plans.hosts import draw_keep_alive
 from jepsen_like.sim.plans.plan import Plan
-from raftstore import SessionHandle, SessionHost, WorkerHost
+from raftstore import Notice, SessionHandle, SessionHost, WorkerHost
 from raftstore.host.dispatch import RELEASE_MAX_S, _TimedRelease
 
 ENDED_KEPT = 12  # how many ended handles a server keeps polling, because they must stay false
@@ -27,6 +27,7 @@ POLL_MS = 1_000  # the interval between checks for false handles that have not e
 RELEASE_S = (0, 0.001, 0.03)
 SLOW_RELEASE_S = (2, 6)  # for a client whose release is slow each time; the longer one always times out
 WITH_VETO = 0.6  # the share of varied servers whose failing `on_release` keeps the session
+WITHOUT_NOTICES = 0.2  # the share of varied servers that have no `on_notice`, in a run in which the others do
 LAST_VALUES = 0.7  # the share of releases that return a last value
 
 
@@ -83,6 +84,7 @@ class Watched:
     false_ms: int = 0  # how long the server has run while the handle was false but had not ended
     releases: list[dict[str, Any]] = field(default_factory=list)  # the values of its `handle_release` events
     has_raised: bool = False  # whether its `on_release` has ever raised an error of its own
+    notices: list[Notice] = field(default_factory=list)
 
 
 class Server(ABC):
@@ -105,6 +107,7 @@ class Server(ABC):
         self.options = options or draw_options(world.plan, name)
         self.troubled_until = 0  # when this server's last fault ends
         self.on_last_value: Callable[[Server, Watched, str], None] = lambda *_: None  # gets those returned in time
+        self.send_client: Callable[[str, str, Random], None] = lambda *_: None  # gets a session's id, and a node's
         self.failed_releases: set[str] = set()  # the sessions whose release it has vetoed, until one succeeds
         self.arrivals: Counter[str] = Counter()  # how often `on_arrival` has got each session
         self.hangs_until = 0  # when its last `on_release` that hangs would end
@@ -113,6 +116,7 @@ class Server(ABC):
         self._world = world
         self._poll_everywhere = poll_everywhere
         self._rng = Random(f"host:{world.plan.seed}:{name}")
+        self._notice_rng = Random(f"notices:{world.plan.seed}:{name}")
         self._all: dict[SessionHandle, Watched] = {}
         self._asked: list[Watched] = []
         loop.call_later(POLL_MS / 1_000, self._count_false_time)
@@ -143,7 +147,15 @@ class Server(ABC):
             "on_arrival": self._arrived if self.options.has_on_arrival else None,
             "on_release": self._release if self.options.has_on_release else None,
             "release_veto": self.options.release_veto,
+            **self._notice_arguments(),
         }
+
+    def _notice_arguments(self) -> dict[str, Any]:
+        host = self._world.plan.host
+        assert host is not None
+        if not host.notice_ms or (host.is_varied and self._notice_rng.random() < WITHOUT_NOTICES):
+            return {}
+        return {"on_notice": self._noticed, "notice_ms": host.notice_ms}
 
     def is_untroubled_since(self, since: int) -> bool:
         """Whether it has had no fault since then, and no `on_release` that hangs."""
@@ -200,6 +212,17 @@ class Server(ABC):
         self.arrivals[handle.session_id] += 1
         self._spend_on_callback()
         self.serve(handle)
+
+    async def _noticed(self, handle: SessionHandle, notice: Notice) -> None:
+        assert self._world.plan.host is not None
+        self._watch(handle).notices.append(notice)
+        way = self._notice_rng.choice(self._world.plan.host.notice_ways)
+        self._world.reached[f"notice {way}"] += 1
+        if way == "hang":
+            await asyncio.Event().wait()
+        elif way != "ignore":
+            node_id = notice.node_id if way == "obey" else self.process.node_id
+            self.send_client(handle.session_id, node_id, self._notice_rng)
 
     def _spend_on_callback(self) -> None:
         host = self._world.plan.host

@@ -39,6 +39,7 @@ from jepsen_like.sim.mutants.members import MEMBER_MUTANTS
 from jepsen_like.sim.mutants.modes import MODE_MUTANTS, MODE_OF
 from jepsen_like.sim.mutants.next_attempts import NEXT_ATTEMPT_MUTANTS
 from jepsen_like.sim.mutants.node import NODE_MUTANTS
+from jepsen_like.sim.mutants.notices import NOTICE_MUTANTS
 from jepsen_like.sim.mutants.open_releases import OPEN_RELEASE_MUTANTS
 from jepsen_like.sim.mutants.ownership import OWNERSHIP_MUTANTS
 from jepsen_like.sim.mutants.promises import PROMISE_MUTANTS
@@ -67,6 +68,7 @@ SUBJECTS: dict[str, dict[str, Defect]] = {
     "Workers": WORKER_MUTANTS,
     "Workers under overload": OVERLOAD_MUTANTS,
     "Graceful stops and drains": STOP_MUTANTS,
+    "Notices": NOTICE_MUTANTS,
     "Gateways": GATEWAY_MUTANTS,
     "Service and hooks": SERVICE_MUTANTS,
     "The modes `floating` and `balanced`": MODE_MUTANTS,

@@ -36,6 +36,12 @@ WITH_RACES = 0.6  # the share of seeds with hosts in which many reconnects race
 LEAVERS = (0.0, 0.3, 0.6)
 SLOW_RELEASES = (0.0, 0.0, 0.3)
 
+NOTICES_MS = (200, 1_000, 3_000)
+# What comes of a notice: the client goes where it is told, stays, or reconnects where it is. Or the callback hangs.
+NOTICE_WAYS = ("obey", "obey", "ignore", "return", "hang")
+NOTICE_DRAINS = 4
+NOTICE_CLIENTS_MIN = 12  # With fewer, most drains would find no handle.
+
 # A real overload takes tens of thousands of sessions. Here a few dozen stand in for them: each costs hundreds of times
 # as much, and the limits on the work in one step are as many times smaller.
 OVERLOAD_CLIENTS = 48
@@ -95,6 +101,14 @@ def with_ends(plan: Plan, rng: Random) -> Plan:
     """Servers and operators also call `end`."""
     assert plan.host is not None
     return replace(plan, host=plan.host._replace(has_ends=True))
+
+
+def with_notices(plan: Plan, rng: Random) -> Plan:
+    """Servers have `on_notice`, and operators drain more often."""
+    assert plan.host is not None
+    host = plan.host._replace(notice_ms=rng.choice(NOTICES_MS), notice_ways=NOTICE_WAYS)
+    plan = replace(plan, host=host, keys=max(plan.keys, NOTICE_CLIENTS_MIN))
+    return with_faults(plan, "drain", NOTICE_DRAINS if plan.size > 1 else 0, plan.time_limit_ms - 500, rng)
 
 
 def with_overload(plan: Plan, rng: Random) -> Plan:

@@ -17,6 +17,7 @@ from jepsen_like.sim.schedules.losses import LOSS_SCHEDULES
 from jepsen_like.sim.schedules.members import MEMBER_SCHEDULES
 from jepsen_like.sim.schedules.next_attempts import NEXT_ATTEMPT_SCHEDULES
 from jepsen_like.sim.schedules.nodes import NODE_SCHEDULES
+from jepsen_like.sim.schedules.notices import NOTICE_SCHEDULES
 from jepsen_like.sim.schedules.open_releases import OPEN_RELEASE_SCHEDULES
 from jepsen_like.sim.schedules.ownership import OWNERSHIP_SCHEDULES
 from jepsen_like.sim.schedules.pauses import PAUSE_SCHEDULES
@@ -43,6 +44,7 @@ SCHEDULES: dict[str, Schedule] = {
     **MEMBER_SCHEDULES,
     **NEXT_ATTEMPT_SCHEDULES,
     **NODE_SCHEDULES,
+    **NOTICE_SCHEDULES,
     **OPEN_RELEASE_SCHEDULES,
     **OWNERSHIP_SCHEDULES,
     **PAUSE_SCHEDULES,

@@ -47,6 +47,7 @@ class WorkerLoad(HostLoad):
         worker = WorkerProgram(self.world, process, name, self._poll, self._lapsed, options)
         worker.stop_host = partial(self.ledger.stop, worker, partial(self.stops.stop_worker, worker, worker.stop_host))
         worker.on_last_value, worker.on_value_read = self.ledger.returned, self.ledger.received
+        worker.send_client = self._send_client
         workers.append(worker)
         self._servers.append(worker)
         return worker

@@ -148,7 +148,7 @@ class WorkerProgram(Server):
         bridge = Bridge(cast("asyncio.AbstractEventLoop", self._connection_loop), None, lambda: None)
         arguments = Options(**self._host_arguments())
         self._worker = WorkerClient(name, self._connect, self.clock, SessionHandle, arguments, lambda: bridge)
-        self.stop_host: Callable[[], Awaitable[None]] = self._worker.stop
+        self.stop_host: Callable[[], Awaitable[None]] = partial(self._worker.stop, drain=bool(arguments.on_notice))
         loop.run(self._worker.begin)
         self._count_waits(self._worker._connection.waiting)
         self._callers = Callers()  # those of the newest connection

@@ -2,6 +2,7 @@
 
 from jepsen_like.sim.cluster.offers import Offers
 from jepsen_like.sim.hosts import stop_watch
+from jepsen_like.sim.hosts.notice_watch import NoticeWatch
 from jepsen_like.sim.hosts.program import Watched
 from jepsen_like.sim.hosts.stop_watch import Departure, StopWatch
 from jepsen_like.sim.machine.virtual_time import MS
@@ -189,4 +190,33 @@ OPEN_RELEASES = [
     ),
 ]
 
-BORDERS = [*STOPS, *OPEN_RELEASES]
+
+# --- notices ----------------------------------------------------------------------------------------------------------
+@case
+def moved_without_a_notice(stopped_s_ago=None):
+    """A drain moves "s" now."""
+    world = FakeWorld()
+    process = process_in(world)
+    process.runtime.application = Fake(handles=Fake(give_notice=returning(None)))
+    process.runtime.releaser = Fake(check_still_wanted=returning(None))
+    process.runtime.drain = Fake(note_stop=returning(None), run=returning(None))
+    watch = NoticeWatch(world, process)
+    if stopped_s_ago is not None:
+        process.loop.time = returning(100 - stopped_s_ago)
+        process.runtime.drain.note_stop()
+    process.loop.time = returning(100)
+    watch.judge_move("s", "n2")
+    return world.violations
+
+
+NOTICES = [
+    Border(
+        NoticeWatch.judge_move,
+        "now_s < self._stop_began_s + STOP_LIMIT_S - ROUNDING_S",
+        quoting="moves without one",
+        inside=moved_without_a_notice(stopped_s_ago=20),
+        outside=[moved_without_a_notice(stopped_s_ago=19.9), moved_without_a_notice()],
+    ),
+]
+
+BORDERS = [*STOPS, *OPEN_RELEASES, *NOTICES]

@@ -40,6 +40,13 @@ def test_servers_interrupt_their_releases():
     assert "interrupted release" in result.stats["reached"]
 
 
+@pytest.mark.slow
+def test_drains_give_notices_and_force_the_rest():
+    result = run_plan(plan_of(101, Options(15, extras=("notices",))))
+    assert result.valid is True, result.line()
+    assert result.stats["reached"].keys() >= {"notice obey", "notice hang", "forced move compared with its notice"}
+
+
 def test_no_seed_draws_ends_unless_the_extra_is_named():
     assert not any(host.has_ends for seed in range(100) if (host := plan_of(seed, Options(10)).host))
     assert plan_of(0, Options(10, extras=("ends",))).host.has_ends
