@@ -45,6 +45,7 @@ from raftstore.gateway.standby import WarmStandby
 from raftstore.node.gateway_api import HAND_OVERS_MAX, RELEASE_MAX_S, GatewayApi, take_up
 from raftstore.routing import Placement
 from raftstore.system.clock import SystemClock
+from raftstore.system.log_fields import about
 from raftstore.system.tasks import shielded
 from raftstore.types import Binding, Session, SessionState, Table
 
@@ -134,7 +135,11 @@ class Reconciler:
         error = None if work.cancelled() else work.exception()
         if error is not None:
             log.warning(
-                "%s leaves %s in its data path, behind the closed gate: %s", self._node.node_id, session_id, error
+                "%s leaves %s in its data path, behind the closed gate: %s",
+                self._node.node_id,
+                session_id,
+                error,
+                extra=about(session_id),
             )
 
     def read_table(self, table: Table) -> None:

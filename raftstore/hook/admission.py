@@ -290,9 +290,11 @@ class Admission:
         try:
             await self._store.priority_node.detach(session_id, expected_version=session.state_version, reason=DENIED)
         except RaftstoreError as problem:
-            log.warning("%s cannot disconnect %s yet, which is denied: %s", self._node.node_id, session_id, problem)
+            log.warning(
+                "%s cannot disconnect session %s yet, which is denied: %s", self._node.node_id, session_id, problem
+            )
         else:
-            log.info("%s has disconnected %s, because %s", self._node.node_id, session_id, _denied_in(origin))
+            log.info("%s has disconnected session %s, because %s", self._node.node_id, session_id, _denied_in(origin))
 
 
 def _denied_in(origin: Origin) -> str:

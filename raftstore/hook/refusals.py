@@ -43,4 +43,4 @@ class Refusals:
                 if loop.time() < until_s:
                     await self._program.call("refuse", {"session_id": session_id, "binding": binding._asdict()})
             except HookError as problem:
-                log.info("%s is refused, but was not sent to its next gateway: %s", session_id, problem)
+                log.info("session %s is refused, but was not sent to its next gateway: %s", session_id, problem)

@@ -37,6 +37,7 @@ from raftstore.hook.logins import Login, Logins
 from raftstore.hook.program import HookBusyError, HookError, HookProgram, HookReasonError
 from raftstore.node.gateway_api import GatewayApi
 from raftstore.status import GatewayStatus
+from raftstore.system.log_fields import about
 from raftstore.types import Reason, Session
 
 CHECK_INTERVAL_S = 10.0  # between `check` calls, each of which may add lines to the VPN's log
@@ -347,7 +348,7 @@ class VpnWatch:
             if isinstance(problem, Unavailable) and problem.reason is Reason.NOT_RELEASED:
                 self._report(name, f"session {name!r} does not match the VPN, and cannot be detached: {problem}")
             else:
-                log.warning("%s cannot correct %r yet: %s", self._node.node_id, name, problem)
+                log.warning("%s cannot correct %r yet: %s", self._node.node_id, name, problem, extra=about(name))
 
     async def _release_stray(self, name: str, survey: Survey) -> None:
         async with self._sessions.lock(name):
@@ -394,6 +395,6 @@ class VpnWatch:
         return session if (session.epoch, session.binding) == survey.attached.get(name) else None
 
     def _report(self, name: str, warning: str) -> None:
-        log.warning("%s: %s", self._node.node_id, warning)
+        log.warning("%s: %s", self._node.node_id, warning, extra=about(name))
         others = ((other, incident) for other, incident in self._incidents.items() if other != name)
         self._incidents = {name: Incident(warning, self._now_s()), **dict(islice(others, INCIDENTS_SHOWN_MAX - 1))}

@@ -17,6 +17,7 @@ from typing import Any
 from raftstore.errors import InvalidArgument
 from raftstore.host.plain_callbacks import PlainCallback
 from raftstore.host.signatures import signature_of
+from raftstore.system.log_fields import about
 from raftstore.system.stack import level_of_caller
 
 log = logging.getLogger("raftstore.callbacks")
@@ -75,7 +76,7 @@ class Calls:
         try:
             result = callback(*arguments)
         except Exception:  # Whatever this callback does, the others must be called.
-            log.exception(FAILED)
+            log.exception(FAILED, extra=about(_subject_of(arguments)))
             return None
         finally:
             self._entered.pop()
@@ -83,7 +84,7 @@ class Calls:
             return result
         loop = asyncio.get_running_loop()
         if not asyncio.isfuture(result):
-            running: asyncio.Future[object] = loop.create_task(_logged(result))
+            running: asyncio.Future[object] = loop.create_task(_logged(result, arguments))
         elif result.get_loop() is loop:
             running = result  # The application started it, and handles its errors.
         else:
@@ -112,9 +113,15 @@ def _on_this_loop(call: asyncio.Future[object]) -> asyncio.Future[Any]:
     return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(asyncio.wait([call]), call.get_loop()))
 
 
-async def _logged(work: Awaitable[object]) -> object:
+def _subject_of(arguments: tuple[object, ...]) -> object:
+    """Return the argument of a callback that names its session. A string is a session's id, unless it comes alone."""
+    by_id = arguments[0] if len(arguments) > 1 else None
+    return next((argument for argument in arguments if hasattr(argument, "session_id")), by_id)
+
+
+async def _logged(work: Awaitable[object], arguments: tuple[object, ...]) -> object:
     try:
         return await work
     except Exception:
-        log.exception(FAILED)
+        log.exception(FAILED, extra=about(_subject_of(arguments)))
         return None

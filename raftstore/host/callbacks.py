@@ -26,6 +26,7 @@ from raftstore.host.notices import NOTICE_DEFAULT_MS, NOTICE_MS, Notice, NoticeC
 from raftstore.host.pacing import Pacer
 from raftstore.protocol.plain import plain
 from raftstore.system.backlog import Backlog
+from raftstore.system.log_fields import about
 from raftstore.types import Reason
 
 log = logging.getLogger("raftstore.callbacks")
@@ -157,7 +158,8 @@ class HostCallbacks:
                 self._dispatcher.losses.unstarted += 1
             else:
                 self._dispatcher.losses.count(is_certain=False)
-            log.exception("on_release failed or timed out for session %s, which counts as released.", handle.session_id)
+            message = "on_release failed or timed out for session %s, which counts as released."
+            log.exception(message, handle.session_id, extra=about(handle))
             return None
 
     def on_late_success(self, handle: BaseHandle, then: Callable[[], object]) -> None:

@@ -26,6 +26,7 @@ from raftstore.host.callback_threads import CallbackThreads, Work
 from raftstore.host.losses import Losses
 from raftstore.system.clock import Clock, SystemClock
 from raftstore.system.interpreter_exit import explain_if_exiting
+from raftstore.system.log_fields import about
 from raftstore.system.moving_timeout import moving_timeout
 from raftstore.types import OpId, Session, Table
 
@@ -441,7 +442,7 @@ class Dispatcher:
         def ask() -> None:
             answer = self._calls.call(callback, op_id, session)
             if asyncio.isfuture(answer):
-                _decide_when_done(answer, decide)
+                _decide_when_done(answer, session, decide)
             else:
                 decide(answer is True)
 
@@ -521,13 +522,14 @@ async def _result_of(release: _TimedRelease, begin: Callable[[], ThreadFuture[ob
             raise release.cancellation or RuntimeError("the callback has canceled its own task")
 
 
-def _decide_when_done(answer: asyncio.Future[object], decide: Callable[[bool], None]) -> None:
+def _decide_when_done(answer: asyncio.Future[object], session: Session, decide: Callable[[bool], None]) -> None:
     """Report whether the answer is True. An error, or taking longer than LATE_ANSWER_MAX_S, counts as False."""
 
     def give_up() -> None:
         if answer.done():
             return  # `answered` is about to be called.
-        log.warning("on_late_commit did not answer within %g s, so the session is detached", LATE_ANSWER_MAX_S)
+        message = "on_late_commit did not answer within %g s, so the session is detached"
+        log.warning(message, LATE_ANSWER_MAX_S, extra=about(session))
         answer.remove_done_callback(answered)
         answer.cancel()
         decide(False)

@@ -63,6 +63,7 @@ from raftstore.status import (
 )
 from raftstore.system.bridge import INBOX_MAX, Bridge
 from raftstore.system.clock import Clock, SystemClock
+from raftstore.system.log_fields import stop_working_for, work_for
 from raftstore.system.log_queue import LOG_QUEUE
 from raftstore.system.platform import require_node_platform
 from raftstore.system.tasks import TaskSet, shielded
@@ -172,11 +173,14 @@ class Node(NodeApi, Unique):
         if runtime.dispatcher.loop is not None:
             raise Unavailable(Reason.NODE_STOPPING, f"{self.node_id} was already started once; create a new Node")
         until_ns = runtime.clock.now_ns() + (plain(wait_ms) or 0) * 1_000_000
+        work_for(runtime)
         try:
             if runtime.environment.queues_log:
                 LOG_QUEUE.open(runtime, runs_here=not self._own_thread)
             loop, thread = (new_event_loop(), f"raftstore-{self.node_id}") if self._own_thread else (caller_loop, None)
             self._bridge = Bridge(loop, thread, runtime.end_of_inputs)
+            if self._own_thread:
+                loop.call_soon_threadsafe(work_for, runtime)
             runtime.answers_ready = self._bridge.send_answers
             runtime.dispatcher.loop = caller_loop
             self._settling = Settling(runtime)
@@ -216,6 +220,7 @@ class Node(NodeApi, Unique):
             with suppress(Unavailable):  # The node's loop has already ended, for example in another stop.
                 await self._bridge.run(self._stop_runtime(drain, runtime.gateway.may_announce_leave))
             await self._bridge.close()
+        stop_working_for(runtime)
         await LOG_QUEUE.close(runtime)
 
     async def _stop_runtime(self, drain: bool, may_announce_leave: bool) -> None:

@@ -25,7 +25,7 @@ class TextFormatter(logging.Formatter):
 
 
 class JsonFormatter(logging.Formatter):
-    """Formats each record as a JSON object: time, level, logger, node, message, and exception if there is one."""
+    """Formats each record as a JSON object: time, level, logger, node, message, and session and exception if any."""
 
     def __init__(self, node_id: str) -> None:
         super().__init__()
@@ -39,6 +39,8 @@ class JsonFormatter(logging.Formatter):
             "node": self._node_id,
             "message": record.getMessage(),
         }
+        if session_id := getattr(record, "session_id", None):
+            line["session"] = session_id
         if record.exc_info:
             line["exception"] = self.formatException(record.exc_info)
         return json.dumps(line)

@@ -18,6 +18,7 @@ from concurrent.futures import Future, wait
 from functools import partial
 from queue import SimpleQueue
 
+from raftstore.system.log_fields import LOGGERS, add_fields
 from raftstore.system.threads import NodeThread, start_thread
 
 LOG_QUEUE_MAX = 10_000  # Records queued for a slow log handler. Further ones are dropped, and the log reports how many.
@@ -93,6 +94,8 @@ class _Diversion(logging.Filter):
         self._logger = logger
 
     def filter(self, record: logging.LogRecord) -> bool:
+        if record.name in LOGGERS:
+            add_fields(record)  # The thread that passes the record on could not tell whose it is.
         return not LOG_QUEUE.take(self._logger, record)
 
 

@@ -25,6 +25,7 @@ from raftstore.host.worker.application import WORKER_STOPPING, Application
 from raftstore.host.worker.link import NodeLink
 from raftstore.protocol.worker_wire import Message
 from raftstore.system.bridge import Bridge
+from raftstore.system.log_fields import about
 from raftstore.system.wording import counted
 
 log = logging.getLogger("raftstore.worker")
@@ -225,8 +226,8 @@ class HeldHandles:
     def lapsed(self, link: NodeLink) -> None:
         live = [held for held in self._served if held.handle.reason is None]
         if live:
-            sessions = counted(len(live), "session")
-            log.warning("this worker's deadline has passed, because %s, so it loses %s", link.why_lapsed(), sessions)
+            message = "this worker's deadline has passed, because %s, so it loses %s"
+            log.warning(message, link.why_lapsed(), _named(live), extra=about(live[0] if len(live) == 1 else None))
         for held in live:
             self.end(held, LEASE_LAPSED)
 
@@ -235,8 +236,9 @@ class HeldHandles:
             self._deliver(held)
 
     def disconnected(self, link: NodeLink) -> None:
-        if live := sum(held.handle.reason is None for held in self._served):
-            log.warning("this worker's connection to its node has ended, so it loses %s", counted(live, "session"))
+        if live := [held for held in self._served if held.handle.reason is None]:
+            message = "this worker's connection to its node has ended, so it loses %s"
+            log.warning(message, _named(live), extra=about(live[0] if len(live) == 1 else None))
         for held in [held for held in self._by_number.values() if held.link is link]:
             self.end(held, CONNECTION_LOST)
 
@@ -323,3 +325,7 @@ class HeldHandles:
         if self._failed.get(held.handle.session_id) is held:
             del self._failed[held.handle.session_id]
         self._by_number.pop((held.link, held.number), None)
+
+
+def _named(lost: list[Held]) -> str:
+    return f"session {lost[0].handle.session_id}" if len(lost) == 1 else counted(len(lost), "session")

@@ -315,7 +315,7 @@ class Drain(DrainBase):
         anchor = runtime.gateway.steering.anchor
         holder = None if anchor is None else owner_of(runtime, anchor)
         if holder is not None and self._waits_for_operator(holder):
-            return f"{holder} holds {anchor} and is gone. Run `raftstore status`"
+            return f"{holder} holds {anchor} and has no lease. Run `raftstore status`"
         return None
 
     def _waits_for_operator(self, node_id: str) -> bool:

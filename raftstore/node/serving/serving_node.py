@@ -26,7 +26,6 @@ from raftstore.ownership import ATTACHED, SessionRecord, to_session
 from raftstore.ownership.records import FROZEN
 from raftstore.ownership.sweep import TTL_EXPIRED
 from raftstore.system.clock import Clock
-from raftstore.system.wording import counted
 from raftstore.types import Reason
 
 # Any other loss is a requested move, end or stop, or a node failure or a late commit, which has its own event.
@@ -127,7 +126,10 @@ class ServingNode(Admission):
             # A drain or a worker's stop ends thousands of sessions one by one, and logs its own summary.
             is_routine = reason in _EVERYDAY_LOSSES or (len(lost) == 1 and reason in _LOSSES_IN_CROWDS)
             level = logging.WARNING if is_unwanted else logging.DEBUG if is_routine else logging.INFO
-            log.log(level, "%s may no longer act for %s: %s", self.node_id, counted(len(lost), "session"), reason)
+            if len(lost) == 1:
+                log.log(level, "%s may no longer act for session %s: %s", self.node_id, lost[0][0], reason)
+            else:
+                log.log(level, "%s may no longer act for %d sessions: %s", self.node_id, len(lost), reason)
             self.dispatcher.fenced(lost, reason)
 
     def assigned(self, record: SessionRecord) -> None:
@@ -159,7 +161,7 @@ class ServingNode(Admission):
         if has_timed_out:
             self.report("LATE_COMMIT", f"{op_id}: {record.session_id} was bound after its caller gave up")
         else:  # A cancellation says nothing about the cluster, so it must not alert an operator.
-            log.info("%s: %s was bound for a call that was cancelled", op_id, record.session_id)
+            log.info("%s: session %s was bound for a call that was cancelled", op_id, record.session_id)
         if self.application.handles.is_hosts(record.session_id):
             return
         self.lease_regained.note_late(record)

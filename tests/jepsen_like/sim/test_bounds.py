@@ -66,7 +66,7 @@ EXEMPT = {  # patterns for the end of a name, by reason
     ),
     "It is the threshold of a warning, which refuses nothing.": ("inodes.*", "audit.growth.*", "LOSSES_NAMED_MAX"),
     "It limits a tool that reads files, and not the node.": (
-        *("audit.verify.*", "audit.search.*", "audit.heads.*", "audit.read.*"),
+        *("audit.verify.*", "audit.search.*", "audit.heads.*", "audit.read.*", "audit.backwards.*"),
         *("audit.lines.LINE_BYTES_MAX", "audit.lines.BRACKETS_MAX", "storage.inspect.*"),
     ),
     "The plan sets it, or another limit on the same queue.": (

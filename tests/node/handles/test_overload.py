@@ -249,7 +249,7 @@ async def test_a_stuck_worker_pins_no_session_and_both_sides_log_why(monkeypatch
         assert await handle.wait_ended() == "LEASE_LAPSED"
         await until(lambda: sessions["alice"].value == b"last")
         assert await server.reconnect(counter=1)
-    assert "because the application's event loop is blocked, so it loses 1 session" in caplog.text
+    assert "because the application's event loop is blocked, so it loses session alice" in caplog.text
     assert f"(process {os.getpid()}) missed its deadline" in caplog.text
 
 
