@@ -83,7 +83,7 @@ EXEMPT = {  # patterns for the end of a name, by reason
         "last_values.KEPT_BYTES_MAX",  # more than the last values of all sessions
     ),
     "The caller chooses a smaller page.": ("LIST_LIMIT_MAX",),
-    "It is the size of a cache, which is fixed on import.": ("gateway_reports.PARSED_MAX",),
+    "It is the size of a cache, which is fixed on import.": ("gateway_reports.PARSED_MAX", "_MOVES_CACHED"),
 }
 
 
