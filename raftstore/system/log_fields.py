@@ -84,5 +84,5 @@ def _node_of_this_thread(message: str, arguments: tuple[object, ...]) -> str | N
     return first if isinstance(first, str) and first in node_ids else None
 
 
-for _name in LOGGERS:
-    logging.getLogger(_name).addFilter(add_fields)
+for _logger in map(logging.getLogger, LOGGERS):
+    _logger.addFilter(add_fields)
