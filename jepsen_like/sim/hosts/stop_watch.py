@@ -10,7 +10,7 @@
 import logging
 import re
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -20,6 +20,7 @@ from jepsen_like.sim.cluster.world import World
 from jepsen_like.sim.hosts.health import HostWatch
 from jepsen_like.sim.hosts.program import Server, Watched
 from jepsen_like.sim.machine.virtual_time import MS, Life
+from raftstore.node.serving.departures import Cause
 from raftstore.ownership.transitions import standing
 from raftstore.status import DrainProgress
 
@@ -105,9 +106,19 @@ class StopWatch:
         if self._is_undisturbed(drain):
             drain.live = _due_after_drain(drain.live, progress)
             self._check_releases(drain)
-            self._check_values(drain)
+            self._check_values_of_drain(drain)
             self._check_renewals(drain)
         return progress
+
+    def _check_values_of_drain(self, drain: Departure) -> None:
+        """An undone drain does not wait for a client's own hand-over, so the value of that is judged later."""
+        with_values = [one for one in drain.live if one.releases]
+        departures = drain.process.runtime.departures if with_values else ()
+        handed_over = {one.session_id for one in departures if one.cause is Cause.HAND_OVER}
+        open_ones = [one for one in with_values if one.handle.session_id in handed_over]
+        self._check_values(replace(drain, live=[one for one in with_values if one not in open_ones]))
+        if open_ones:
+            self._world.later(self._nodes.timeout_ns, self._check_values_later, replace(drain, live=open_ones))
 
     async def stop_worker(self, worker: Server, stop_host: Callable[[], Awaitable[None]]) -> None:
         """Stop a worker's host, and check the outcome. Its node saves the values, so it gets time for that."""
@@ -115,7 +126,7 @@ class StopWatch:
         await stop_host()
         if self._is_undisturbed(stop) and not self._has_reached_limit(stop):
             self._check_releases(stop)
-            self._world.later(self._nodes.timeout_ns, self._check_values_of_worker, stop)
+            self._world.later(self._nodes.timeout_ns, self._check_values_later, stop)
         if worker.life in self._successes:
             for _, value in stop.returned_values():
                 self._check_summary(stop, value, is_lost=not self._has_reached_node(value))
@@ -189,7 +200,7 @@ class StopWatch:
             if watched.handle.reason == "MOVED" and not has_moved and _has_expired(drain.process, session_id):
                 self._report(drain, f"let {session_id} expire during its release")
 
-    def _check_values_of_worker(self, stop: Departure) -> None:
+    def _check_values_later(self, stop: Departure) -> None:
         if self._nodes.is_good_since(stop.process, stop.began):
             self._check_values(stop)
 
