@@ -18,7 +18,8 @@ from raftstore.host import dispatch
 from raftstore.host.arguments import RELEASE_TIMEOUT_MS
 from raftstore.node import cluster_changes
 from raftstore.node.handles.registry import HandleRegistry
-from raftstore.node.moves.drain import Drain, StickyDrain
+from raftstore.node.moves.drain import Drain
+from raftstore.node.moves.sticky_drain import StickyDrain
 from raftstore.node.moves.takeover import Takeovers
 from raftstore.node.requests import polling, scans
 from raftstore.node.requests.scans import for_each, living_sessions

@@ -7,8 +7,9 @@ import pytest
 from raftstore.core.proposals import Answer, Request
 from raftstore.errors import Rejected, Unavailable
 from raftstore.node.moves import drain
-from raftstore.node.moves.drain import Drain, StickyDrain
+from raftstore.node.moves.drain import Drain
 from raftstore.node.moves.migration import migrate
+from raftstore.node.moves.sticky_drain import StickyDrain
 from raftstore.node.requests.scans import SESSIONS_AT_ONCE
 from raftstore.protocol import ops
 from raftstore.testing.waiting import until

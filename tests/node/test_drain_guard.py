@@ -5,7 +5,8 @@ import asyncio
 import pytest
 
 from raftstore.errors import OutcomeUnknown, Unavailable
-from raftstore.node.moves.drain import Drain, StickyDrain
+from raftstore.node.moves.drain import Drain
+from raftstore.node.moves.sticky_drain import StickyDrain
 from raftstore.node.serving.attached_gateway import Steering
 from raftstore.ownership.gateway_reports import GATEWAYS, Fitness, GatewayReport
 from raftstore.protocol import ops

@@ -7,5 +7,5 @@
 | its client has arrived elsewhere | `hand_over.py` | a call (`../calls/`) |
 | its node is lost | | `takeover.py`, which waits as `outages.py` says |
 
-`successors.py` chooses the nodes that receive sessions.
+`successors.py` chooses the nodes that receive sessions. `sticky_drain.py` drains a node whose sessions cannot move.
 """
