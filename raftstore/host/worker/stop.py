@@ -38,7 +38,8 @@ async def send_clients_away(link: NodeLink | None) -> None:
         log.warning("this worker is stopping, and its node has not reported the end of the notices")
         return
     if answer is not None and "error" in answer:
-        log.warning("this worker is stopping without notices, because its node has refused them: %s", answer["error"])
+        why = answer["error"].get("reason", "too old")
+        log.warning("this worker is stopping without notices, because its node has refused them (%s)", why)
 
 
 class Stop:

@@ -312,6 +312,14 @@ async def test_a_stop_waits_for_the_notices_of_a_running_drain():
         assert site.ended_s["user-0"] >= site.notices["user-0"][0].deadline
 
 
+async def test_a_stop_without_a_drain_waits_for_no_deadline():
+    async with noticing(SessionHost, 1) as site:
+        draining = await site.begin_drain()
+        await site.node.stop()
+        await asyncio.gather(draining, return_exceptions=True)
+        assert site.handles["user-0"].reason == "NODE_STOPPING" and site.notices["user-0"][0].left_ms
+
+
 @pytest.mark.parametrize(("host", "stopped"), [(SessionHost, "node"), (WorkerHost, "node"), (WorkerHost, "host")])
 async def test_all_notices_of_a_stop_end_within_their_limit(host, stopped, monkeypatch):
     monkeypatch.setattr(node_notices, "NOTICES_PER_STEP_MAX", 1)
@@ -382,6 +390,7 @@ async def test_notices_wait_for_releases_that_run_one_by_one():
     async with noticing(BlockingSessionHost, 250, obeys=True, release_s=0.02, notice_ms=3_000) as site:
         assert counts(await site.drain()) == (250, 0, 0, 0)
         assert all((await site.reconnects()).values())
+        assert [name for name, [notice] in site.notices.items() if site.ended_s[name] > notice.deadline] == []
 
 
 # --- arguments, and the protocol --------------------------------------------------------------------------------------
