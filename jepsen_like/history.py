@@ -40,8 +40,8 @@ READS = ("get", "get-local")
 # These can set a binding.
 BINDS = ("create", "revive", "login", "reattach", "reconnect", "resume", "failover", "take", "replace")
 RECONNECTS = ("reconnect", "take")  # A host's reconnect spends its proof with one of these.
-# These keep the binding. Each has its audit event.
-WRITES = {"renew": "Renewed", "set_value": "ValueChanged", "keep": "Thawed"}
+# These keep the session's handle. Each has its audit event.
+WRITES = {"renew": "Renewed", "set_value": "ValueChanged", "rebind": "Rebound", "keep": "Thawed"}
 
 _encode = json.JSONEncoder(separators=(",", ":"), ensure_ascii=True, check_circular=False).encode
 

@@ -88,8 +88,9 @@ async def test_a_host_takes_subclasses(name):
         assert (await done(host.sessions(prefix=odd("ali"), **timeout))).policy == "terminate"
 
         await done(first.save(odd(b"saved"), **timeout))
+        await done(first.rebind(odd_binding()._replace(remote=odd("203.0.113.9:1")), **timeout))
         found = await done(host.get(odd("alice"), **timeout))
-        assert found.value == b"saved"
+        assert (found.value, found.binding.remote, first.binding) == (b"saved", "203.0.113.9:1", found.binding)
 
         rebuilt = Session(*(odd(field) if type(field) in (str, int) else field for field in found))
         second = await done(host.reconnect(rebuilt, binding=odd_binding(), token=odd(b"once"), **timeout))

@@ -261,7 +261,7 @@ def _moved_by_node(event: Event, log: _Log) -> bool:
 
 def _fits(op: Op, event: Event) -> bool:
     """Whether the op asked for exactly what the transition did."""
-    if op.f in BINDS:
+    if op.f in (*BINDS, "rebind"):
         binding = binding_of(op.args.get("binding"))
         # A node also resumes a session on its own, without a binding, so such a transition proves nothing against an
         # op.

@@ -19,6 +19,7 @@ The model of a session follows these rules, and shares nothing with the code und
     detach      ATTACHED                  RECOVERING                owner
     renew       ATTACHED, RECOVERING      the same                  owner
     set_value   ATTACHED, RECOVERING      the same                  owner
+    rebind      ATTACHED                  the same, another binding owner
     freeze      ATTACHED, RECOVERING      FROZEN                    owner   } A migration is these two steps,
     transfer    FROZEN                    FROZEN, new owner         owner   } and others can see the state between.
     thaw        FROZEN                    RECOVERING                owner
@@ -195,6 +196,10 @@ def _set_value(state: State, asked: Arguments) -> State | None:
     return _renew(state._replace(value=asked.value), asked)
 
 
+def _rebind(state: State, asked: Arguments) -> State | None:
+    return _renew(state._replace(binding=asked.binding), asked) if state.state == ATTACHED else None
+
+
 def _freeze(state: State, asked: Arguments) -> State | None:
     if state.owner != asked.node or state.state not in LIVE or asked.to == asked.node:
         return None
@@ -235,6 +240,7 @@ EFFECTS: dict[str, Callable[[State, Arguments], State | None]] = {
     "detach": _detach,
     "renew": _renew,
     "set_value": _set_value,
+    "rebind": _rebind,
     "freeze": _freeze,
     "transfer": _transfer,
     "thaw": _thaw,

@@ -33,7 +33,7 @@ EVENTS = {
             *("SessionCreated", "Reattached", "Detached", "Renewed", "Frozen", "OwnerChanged", "Resumed", "Thawed"),
             *("Terminated", "Expired", "Refused", "NodeJoined", "NodeDraining", "NodeLeft", "MapChanged"),
             *("ClockResumed", "MalformedBatch", "Restored", "TombstonesForgotten", "Revived"),
-            *("TableChanged", "ValueChanged", "NodeUndrained", "LeaseEndedEarly"),
+            *("TableChanged", "ValueChanged", "NodeUndrained", "LeaseEndedEarly", "Rebound"),
         ),
         start=1,
     )
@@ -44,10 +44,10 @@ OPS: dict[str | None, int] = {
     "thaw": 17, "failover": 18, "terminate": 19, "sweep": 20, "revive": 21, "change_table": 22,
     "change_table_in_bulk": 23, "create_with_value": 24, "revive_with_value": 25, "set_value": 26, "undrain": 27,
     "failover_in_bulk": 28, "end_lease": 29, "login": 34, "reconnect": 35, "move_in_bulk": 36, "take": 37,
-    "replace": 38, "end": 39, "keep": 44,
+    "replace": 38, "end": 39, "keep": 44, "rebind": 45,
 }  # fmt: skip
 STATES = {None: 0, "ATTACHED": 1, "RECOVERING": 2, "FROZEN": 3, "TERMINATED": 4}
-TRANSITIONS = frozenset((*list(EVENTS)[:10], "Revived", "ValueChanged"))  # each is one transition of one session
+TRANSITIONS = frozenset((*list(EVENTS)[:10], "Revived", "ValueChanged", "Rebound"))  # each changes one session once
 GENESIS = bytes(32)
 PREVIOUS_OWNER = "previous_owner="  # From level 6 on, it begins the detail of each move but a transfer.
 

@@ -44,6 +44,8 @@ class Writes(Protocol):
 
     async def save(self, handle: BaseHandle, value: bytes, timeout_ms: int | None) -> None: ...
 
+    async def rebind(self, handle: BaseHandle, binding: Binding, timeout_ms: int | None) -> None: ...
+
     async def close(self, handle: BaseHandle) -> None: ...
 
     async def logout(self, handle: BaseHandle, timeout_ms: int | None) -> None: ...
@@ -58,8 +60,8 @@ class BaseHandle(Unique):
     session_id: str  #: The id of the session.
     #: The session's epoch, a fencing token. It is higher than that of each earlier handle, wherever that was.
     epoch: int
-    binding: Binding  #: The connection to the client.
-    session: Session  #: The session as it was bound, or as this handle last saved or renewed it.
+    binding: Binding  #: The connection to the client. Only `rebind` changes it.
+    session: Session  #: The session as it was bound, or as this handle last saved, rebound or renewed it.
     #: Why the handle ended, or None. It is an `EndReason`, unless a caller has passed a reason of its own. After a
     #: process pause, it is set shortly after the handle stops being live.
     reason: str | None
@@ -111,6 +113,15 @@ class BaseHandle(Unique):
     def __repr__(self) -> str:
         state = "live" if self else self.reason or "ended"
         return f"<{type(self).__name__} {self.session_id}, epoch {self.epoch}, {self.binding.remote}: {state}>"
+
+    def _note_write(self, session: Session, *, is_rebind: bool) -> None:
+        """Show the session as a write has left it. Any write may reveal a rebind whose outcome was unknown.
+
+        A save of an ended handle can find a binding that was never its own.
+        """
+        self.session = session
+        if session.binding is not None and (is_rebind or self.reason is None):
+            self.binding = session.binding
 
     def _end(self, reason: str, outlook: Outlook = LIVES_ON) -> None:
         self._is_live = False
@@ -166,6 +177,22 @@ class SessionHandle(BaseHandle):
         """
         await self._writes.save(self, plain(value), plain(timeout_ms))
 
+    async def rebind(self, binding: Binding, *, timeout_ms: int | None = None) -> None:
+        """Record that the client has a new address, as after a NAT rebinding. The handle stays live, with its epoch.
+
+        **Validate the address first,** for example with a challenge that the client must answer from there. An attacker
+        can resend an authentic packet from any address, and this call takes no proof and spends none.
+
+        `binding`, `session`, listings and `on_arrival` then show the new binding, and the audit trail gets one event,
+        `Rebound`. If the session already has this binding, nothing is written. Calls may overlap with each other and
+        with `save`. They are ordered and merged as saves are, but a rebind never replaces a save, nor a save a rebind.
+
+        Raises Rejected if the handle has ended, also inside its `on_release`. **No error ends the handle,** so go on
+        serving the client at its new address, and call again later. During a rolling upgrade, this raises Unavailable
+        with CHANGE_REFUSED until the cluster uses protocol level 6.
+        """
+        await self._writes.rebind(self, plain(binding), plain(timeout_ms))
+
     async def close(self) -> None:
         """End the handle when its connection is gone. The client can reconnect within `reattach_window_ms`.
 
@@ -212,6 +239,10 @@ class BlockingSessionHandle(BaseHandle):
     def save(self, value: bytes, *, timeout_ms: int | None = None) -> None:
         """Replace the session's value. See `SessionHandle.save`."""
         self._run(self._writes.save(self, plain(value), plain(timeout_ms)))
+
+    def rebind(self, binding: Binding, *, timeout_ms: int | None = None) -> None:
+        """Record that the client has a new address. Validate that address first. See `SessionHandle.rebind`."""
+        self._run(self._writes.rebind(self, plain(binding), plain(timeout_ms)))
 
     def close(self) -> None:
         """End the handle when its connection is gone. See `SessionHandle.close`."""

@@ -69,6 +69,8 @@ def _about_session(event: Event) -> str:
             text = f"is revived at {owner}"
         case "Reattached":
             text = f"its client is at {owner}"
+        case "Rebound":
+            text = f"its client reaches {owner} over a new binding"
         case "Detached":
             text = f"its client has left {owner} ({reason})"
         case "Frozen":

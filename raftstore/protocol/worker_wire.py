@@ -21,6 +21,7 @@ WORKER_UNSENT_BYTES_MAX = 32 << 20  # It is also closed if this much data is que
 WORKER_CALLS_MAX = 4_096  # Calls of one worker at its node, and as many reads. Further ones get OVERLOADED.
 
 READS = ("get", "sessions")  # the calls that change nothing
+LEAVES = ("close", "logout")  # Their handle has already ended, so they are never refused for overload.
 
 Message = dict[str, Any]
 

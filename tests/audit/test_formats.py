@@ -11,7 +11,8 @@ from raftstore.audit.read import read_events
 from raftstore.audit.trail import AuditTrail
 from raftstore.config.tables import AuditTable
 from raftstore.errors import FormatError
-from raftstore.ownership.events import GENESIS_HEAD, chain_next, pack_events
+from raftstore.ownership.events import FIELDS, GENESIS_HEAD, chain_next, pack_events
+from raftstore.protocol import ops
 from tests.audit.audit_rig import Rig, history
 
 
@@ -43,13 +44,14 @@ def write_format_1(rig, log):
 @pytest.mark.parametrize(
     ("changes", "said"),
     [
-        ({"audit": 7}, "format version 7, but this raftstore reads versions 2 to 6"),
+        ({"audit": 8}, "format version 8, but this raftstore reads versions 2 to 7"),
+        ({"audit": 7}, "format version 7 with columns that this release does not support"),
         ({"audit": 6}, "format version 6 with columns that this release does not support"),
         ({"audit": 5}, "format version 5 with columns that this release does not support"),
         ({"audit": 4}, "format version 4 with columns that this release does not support"),
         ({"audit": 3}, "format version 3 with columns that this release does not support"),
         ({"audit": 1}, "format version 1"),
-        ({"audit": 7, "seal": False, "crc": "another kind"}, "format version 7"),
+        ({"audit": 8, "seal": False, "crc": "another kind"}, "format version 8"),
         ({"columns": ["remote", *LEVEL_1.columns]}, "columns that this release does not support"),
     ],
 )
@@ -67,7 +69,7 @@ def test_an_unknown_format_is_refused_by_name_and_stays(changes, said, which):
     assert everything(rig) == before
 
 
-@pytest.mark.parametrize("version", [3, 4, 5, 6])
+@pytest.mark.parametrize("version", [3, 4, 5, 6, 7])
 def test_a_flipped_version_is_damage(version):
     rig = Rig()
     rig.write(history(3))
@@ -181,6 +183,21 @@ def test_a_stored_file_of_an_earlier_version_is_continued_in_a_new_one(version):
     assert [(header["audit"], header["first"]) for header in headers(rig)] == [(version, 1), (5, log[4][1])]
     assert [line["number"] for line in rig.trail().read(0)] == rig.numbers()
     assert rig.troubles == []
+
+
+def test_the_first_operation_of_each_later_level_starts_a_new_file():
+    log, head, rig = [], GENESIS_HEAD, Rig()
+    batch_ops = [ops.renew, ops.take, ops.renew, ops.rebind, ops.take, ops.renew]
+    op_at = FIELDS.index("op")
+    for op, (index, first, events, _) in zip(batch_ops, raised_after(0, len(batch_ops)), strict=True):
+        changed = [(*event[:op_at], op.number, *event[op_at + 1 :]) for event in events]
+        head = chain_next(head, index, pack_events(changed))
+        log.append((index, first, changed, head))
+    rig.write(log[:4])
+    rig.write(log)
+
+    rig.assert_holds(log)
+    assert [(header["audit"], header["first"]) for header in headers(rig)] == [(5, 1), (6, log[1][1]), (7, log[3][1])]
 
 
 def test_a_gap_goes_into_the_existing_file():

@@ -71,3 +71,18 @@ def test_the_setting_leaves_addresses_out_and_survives_a_snapshot(driver):
     assert AWAY.remote.encode() not in driver.applied.events_packed
     driver.change_map(level=2, client_addresses="record")
     assert remote_after(driver, "a", ops.renew, 2, 600_000) == AWAY.remote
+
+
+@pytest.mark.parametrize(("setting", "remote"), [("record", AWAY.remote), ("omit", "")])
+def test_a_rebind_has_one_event_with_the_new_address(driver, setting, remote):
+    driver.change_map(level=6, client_addresses=setting)
+    _, before = driver.do("a", ops.create, "s", HOME, 600_000)
+    assert remote_after(driver, "a", ops.rebind, 1, AWAY) == remote
+    assert [event_as_dict(event)["event"] for event in driver.applied.events] == ["Rebound"]
+    assert driver.machine.sessions["s"] == before._replace(state_version=2, binding="\n".join(AWAY))
+
+
+def test_below_level_6_a_rebind_in_the_log_is_malformed(driver):
+    driver.change_map(level=5)
+    driver.do("a", ops.create, "s", HOME, 600_000)
+    assert driver.do("a", ops.rebind, "s", 1, AWAY)[0] == "MALFORMED"

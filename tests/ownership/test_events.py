@@ -70,7 +70,7 @@ def test_every_kind_of_event_occurs_with_a_running_number(driver):
     first = driver.machine.event_seq + 1
     events = story(driver)
     assert [event[0] for event in events] == list(range(first, first + len(events)))
-    elsewhere = {"Restored", "ValueChanged", "NodeUndrained", "LeaseEndedEarly"}
+    elsewhere = {"Restored", "ValueChanged", "NodeUndrained", "LeaseEndedEarly", "Rebound"}
     assert {event_as_dict(event)["event"] for event in events} == set(EVENT_NAMES[1:]) - elsewhere
     assert driver.machine.event_seq == events[-1][0]
 

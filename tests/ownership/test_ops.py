@@ -168,13 +168,13 @@ TRAITS = {
     "revives": "revive revive_with_value login",
     "takes_over": "failover take replace end",
     "connects": "create create_with_value login reconnect take replace",
-    "rebinds": "attach reattach",
+    "displaces": "attach reattach",
     "despite_the_disk": (
-        "renew set_value reattach reconnect detach terminate freeze resume drain undrain take keep release"
+        "renew set_value rebind reattach reconnect detach terminate freeze resume drain undrain take keep release"
     ),
     "is_bulk": "change_table_in_bulk failover_in_bulk move_in_bulk",
     "asks_for_lease": "join renew_lease",
-    "is_write": "renew set_value keep",
+    "is_write": "renew set_value rebind keep",
     "takes": "create create_with_value revive revive_with_value login failover take replace end",
     "moves": "migrate freeze failover take replace end",
     "changes_table": "change_table change_table_in_bulk",

@@ -21,6 +21,7 @@ OPS = {
     "detach": lambda v: (ops.detach, "s", v, "NO_DELIVERY"),
     "renew": lambda v: (ops.renew, "s", v, 600_000),
     "set_value": lambda v: (ops.set_value, "s", v, b"key"),
+    "rebind": lambda v: (ops.rebind, "s", v, B2),
     "freeze": lambda v: (ops.freeze, "s", v, "DRAIN", "c"),
     "transfer": lambda v: (ops.transfer, "s", v),
     "resume": lambda v: (ops.resume, "s", v, B2),
@@ -43,6 +44,7 @@ BY_OWNER = {
     "detach": ("OK", INVALID, "SESSION_FROZEN", "SESSION_FROZEN"),
     "renew": ("OK", "OK", "SESSION_FROZEN", "SESSION_FROZEN"),
     "set_value": ("OK", "OK", "SESSION_FROZEN", "SESSION_FROZEN"),
+    "rebind": ("OK", INVALID, "SESSION_FROZEN", "SESSION_FROZEN"),
     "freeze": ("OK", "OK", INVALID, INVALID),
     "transfer": (INVALID, INVALID, "OK", INVALID),
     "resume": (INVALID, INVALID, INVALID, "OK"),
@@ -247,7 +249,7 @@ def test_termination_leaves_a_tombstone_that_refuses_everything(driver):
     driver.session("terminated")
     s = driver.machine.sessions["s"]
     assert (s.state, s.reason, s.binding) == (TERMINATED, "POLICY", None)
-    for name in OPS.keys() - {"take", "replace", "end", "keep"}:  # These need level 5.
+    for name in OPS.keys() - {"take", "replace", "end", "keep", "rebind"}:  # These need a later level.
         assert driver.do("a", *OPS[name](2))[0] == "SESSION_TERMINATED"
 
 

@@ -4,6 +4,9 @@ Turns are first in, first out, and all waiting saves share one. A value replaces
 only the newest, and its commit answers them all. However fast a program saves, another write thus waits for two commits
 of saves at most.
 
+A rebind is the save of a binding. It replaces only another rebind, so a turn that has both kinds makes two commits, in
+the order of their calls.
+
 A superseded save is never written once a later one may commit, because it could overwrite that.
 """
 
@@ -11,12 +14,13 @@ import asyncio
 import copy
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from typing import NamedTuple
 
 from raftstore.errors import Rejected, Unavailable
 from raftstore.node.calls.call_time import CallTime
 from raftstore.system.bridge import settle
 from raftstore.system.tasks import TaskSet
-from raftstore.types import Reason
+from raftstore.types import Binding, Reason
 
 
 def _timed_out() -> Unavailable:
@@ -69,11 +73,11 @@ class Turns:
 
 
 class Save:
-    """One call of `save`."""
+    """One call of `save`, or of `rebind`, whose value is the binding."""
 
     __slots__ = ("answer", "is_late", "is_writing", "time", "value")
 
-    def __init__(self, value: bytes, time: CallTime) -> None:
+    def __init__(self, value: bytes | Binding, time: CallTime) -> None:
         self.value = value
         self.time = time
         self.answer: asyncio.Future[None] = asyncio.get_running_loop().create_future()  # cancelled with its caller
@@ -95,10 +99,27 @@ class Save:
 Write = Callable[[Save], Awaitable[None]]
 
 
+class Rebinds(NamedTuple):
+    """The bindings that a handle's session may have, after the handle's rebinds that expect `version`."""
+
+    version: int
+    bindings: set[str | None]
+
+
+def _by_kind(saves: dict[Save, None]) -> list[dict[Save, None]]:
+    """Separate values from bindings. The kind of the newest call comes last."""
+    kinds: dict[type, dict[Save, None]] = {}
+    for save in saves:
+        kind = type(save.value)
+        kinds[kind] = kinds.pop(kind, {})
+        kinds[kind][save] = None
+    return list(kinds.values())
+
+
 class WriteQueue:
     """The writes of one handle. Only the node's event loop uses it."""
 
-    __slots__ = ("_has_next_turn", "_waiting", "_writers", "logouts", "saves", "turns", "values", "version")
+    __slots__ = ("_has_next_turn", "_waiting", "_writers", "logouts", "rebinds", "saves", "turns", "values", "version")
 
     def __init__(self) -> None:
         self.turns = Turns()
@@ -106,12 +127,13 @@ class WriteQueue:
         self.saves = 0  # how many are in progress
         self.values: set[bytes | None] = set()  # those that this handle has stored, or may still store
         self.version = 0  # the version that the last of them expects
+        self.rebinds: Rebinds | None = None  # created by the first rebind
         self._waiting: dict[Save, None] = {}  # oldest first
         self._has_next_turn = False  # whether they have joined the line
         self._writers = TaskSet()
 
     async def save(self, save: Save, write: Write) -> None:
-        """Return when `write` has committed this save or a later one."""
+        """Return when `write` has committed this save, or a later one of its kind."""
         self.saves += 1
         try:
             if self.turns.is_free:  # It is proposed in this step, so a release that follows cannot overtake it.
@@ -149,10 +171,14 @@ class WriteQueue:
             await turn
             saves, self._waiting = self._waiting, {}
             self._has_next_turn = False
-            while saves and not self._waiting:
-                await self._write_newest(saves, write)
+            for of_one_kind in _by_kind(saves):
+                await self._write_newest(of_one_kind, write)  # Newer calls wait, or they could starve the second kind.
+                while of_one_kind and not self._waiting:
+                    await self._write_newest(of_one_kind, write)
+                if of_one_kind:
+                    break
             unanswered = {save: None for save in saves if not save.answer.done()}
-            self._waiting = unanswered | self._waiting  # A refusal has left these, and newer ones supersede them.
+            self._waiting = unanswered | self._waiting  # A refusal has left these, and they join the newer ones.
         finally:
             self.turns.leave(turn)
 

@@ -50,7 +50,7 @@ class RequestQueues:
         self._schedule()
 
     def add_write(self, handle: int, start: Work) -> None:
-        """Queue a save, a close or a logout. `start` must take its first step, and call `note_started`."""
+        """Queue a write of this handle. `start` must take its first step, and call `note_started`."""
         self._unstarted[handle] = self._unstarted.get(handle, 0) + 1
         self._writes.append(start)
         self._schedule()

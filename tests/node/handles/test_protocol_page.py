@@ -56,6 +56,7 @@ async def test_the_page_lists_the_keys_of_each_response():
         await ask("get", **alice)
         await ask("sessions")
         await ask("save", handle=1, value="")
+        await ask("rebind", handle=1, binding=address()._asdict())
         await ask("unreferenced", handle=1)
         await ask("close", handle=1)
         await ask("reconnect", **alice, created_at_ms=session["created_at_ms"], binding=address()._asdict(), counter=1)
