@@ -59,7 +59,7 @@ def _of_call(end: Event, called: int) -> Iterator[Operation]:
     fields = end["value"]
     if fields.get("writes") is not None:
         yield _write(end, called)
-    if end["type"] != "ok" or end["f"] in ("save", "end"):
+    if end["type"] != "ok" or end["f"] in ("save", "rebind", "end"):
         return
     yield _read(end, called) if end["f"] == "get" else _begin(end, called)
     if fields.get("expects") is not None and fields["writes"] is None:
@@ -100,7 +100,7 @@ def covered(events: Sequence[Event]) -> dict[str, int]:
     done = Counter(event["f"] for event in events if event["type"] == "ok")
     injected = Counter(fault.kind for fault in faults(events) if fault.end is not None)
     return {
-        **{f: done[f] for f in ("login", "reconnect", "save", "get", "arrival")},
+        **{f: done[f] for f in ("login", "reconnect", "save", "rebind", "get", "arrival")},
         "last value": sum(event["f"] == "release" for event in events),
         "end": sum(bool(event["value"].get("had_session")) for event in events),  # The others had nothing to end.
         **{kind: injected[kind] for kind in KINDS},

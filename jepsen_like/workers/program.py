@@ -1,13 +1,14 @@
 """The server that each worker process runs: `python -m jepsen_like.workers.program JOURNAL SOCKET NAME ROLE SEED`.
 
-It plays the clients too. They log in, reconnect from wherever they were before, and save for as long as their handle is
-live. It also ends sessions, wherever they are. SIGTERM stops it gracefully.
+It plays the clients too. They log in, reconnect from wherever they were before, and save and rebind while their handle
+is live. It also ends sessions, wherever they are. SIGTERM stops it gracefully.
 
 The journal is a history (`history.py`) of what the public API showed, on the monotonic clock that all processes of a
 machine share. Each call is written before it is made, so a killed worker leaves calls of unknown outcome.
 
     login, reconnect, save, get   A call with its number in `call`. It `writes` a value, unless that is None.
                                   A reconnect that writes, or has `if_unchanged`, `expects` the verified value.
+    rebind                        A call too. It overlaps with saves, and must cost none of them.
     end                           A call too. If it succeeds, it says whether the id `had_session`.
     last live                     A `handle` is no longer live. It was last seen `live_at` this time.
     arrival                       `on_arrival` has got a handle.
@@ -46,6 +47,7 @@ OVERLAPPING_MAX = 3  # saves of one handle
 LOGIN_SHARE = 0.1  # of the visits to a live session
 VALUE_SHARE = 0.3  # of the reconnects
 IF_UNCHANGED_SHARE = 0.3  # of the reconnects
+REBIND_SHARE = 0.3  # of the bursts of saves
 CLOSE_SHARE = 0.03  # of the bursts of saves
 SLOW_CLOSE_MAX_S = 1.5  # well within the time that `on_release` has
 BINDING = Binding("tunnel", "udp", "192.0.2.1:4000")
@@ -199,7 +201,10 @@ class Server:
     async def _serve(self, handle: SessionHandle) -> None:
         async with handle:
             while handle and self._rng.random() >= CLOSE_SHARE:
-                await asyncio.gather(*(self._save(handle) for _ in range(self._rng.randint(1, OVERLAPPING_MAX))))
+                writes = [self._save(handle) for _ in range(self._rng.randint(1, OVERLAPPING_MAX))]
+                if self._rng.random() < REBIND_SHARE:
+                    writes.insert(self._rng.randint(0, len(writes)), self._rebind(handle))
+                await asyncio.gather(*writes)
                 await asyncio.sleep(self._rng.uniform(0, SAVE_PAUSE_MAX_S))
 
     async def _save(self, handle: SessionHandle) -> None:
@@ -208,6 +213,11 @@ class Server:
         live_at = asked_ns if handle.is_live else None
         with self._journal.call("save", handle.session_id, **self._of(handle), writes=value, live_at=live_at):
             await handle.save(value.encode())
+
+    async def _rebind(self, handle: SessionHandle) -> None:
+        remote = f"192.0.2.2:{self._rng.randrange(1_024, 65_536)}"
+        with self._journal.call("rebind", handle.session_id, **self._of(handle)):
+            await handle.rebind(BINDING._replace(remote=remote))
 
     async def _on_release(self, handle: SessionHandle) -> bytes | None:
         if self._is_stopping and self._serving and not self._has_closed_slowly:

@@ -6,11 +6,14 @@ node's own table. Faults may keep a release open for any time, so `../ending.py`
 The history gets this event, which also names the `cluster` and the owner's `incarnation`:
 
     offered   an owner responds that other nodes may take this `state_version`. It has told its program that the
-              session ends if the offer `is_for_end`.
+              session ends if the offer `is_for_end`. If a rebind is undecided, `rebind_in_flight_ms` is its age.
+              `op_timeout_ms` is the owner's setting.
 """
 
+import math
 from typing import Any
 
+from jepsen_like.sim.machine.virtual_time import MS
 from raftstore import IS_COMPILED
 from raftstore.core.proposals import Ticket
 from raftstore.node.serving.departures import Act, Departure
@@ -52,8 +55,18 @@ class Offers:
             "incarnation": f"{process.runtime.incarnation:016x}",
             "state_version": version,
             "is_for_end": departure.end_reason is not None,
+            "rebind_in_flight_ms": self._rebind_in_flight_ms(session_id),
+            "op_timeout_ms": process.runtime.config.timing.op_timeout_ms,
         }
         self._world.record("observer", "info", "offered", key=session_id, value=value, node=process.node_id)
+
+    def _rebind_in_flight_ms(self, session_id: str) -> int | None:
+        runtime = self._process.runtime
+        for ticket in runtime.registry.pending_writes.in_flight(session_id):
+            if ticket.request.op is ops.rebind and ticket.answer is None:
+                age_ns: int = runtime.clock.now_ns() - ticket.begun_ns
+                return math.ceil(age_ns / MS)
+        return None
 
     def _count_join(self, *arguments: Any) -> None:
         self._world.reached["release shared"] += 1
@@ -68,7 +81,7 @@ class Offers:
         self._check_agreement(request.session_id)
         if request.op is ops.keep:
             self._world.reached["release kept"] += 1
-        elif request.binds and self._is_open(request.session_id):
+        elif (request.binds or request.op is ops.rebind) and self._is_open(request.session_id):
             self._world.violation("open_release", f"{name} voids its release of {request.session_id} with a binding")
         elif request.op is ops.leave and self._is_undisturbed:
             for session_id in filter(self._is_open, self._versions):

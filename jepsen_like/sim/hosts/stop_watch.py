@@ -244,7 +244,7 @@ class StopWatch:
         for transition in later:
             if (transition["event"], transition["reason"]) == ("Frozen", "DRAIN"):
                 return True
-            if transition["event"] not in ("Renewed", "Detached") and not _is_save(transition, saved):
+            if transition["event"] not in ("Renewed", "Rebound", "Detached") and not _is_save(transition, saved):
                 return False
         return not _has_expired(departure.process, session_id)
 

@@ -263,7 +263,7 @@ class ValueLedger:
             elif event["f"] == "transition" and _follows(fields, made["value"]):
                 is_write = fields["event"] == "ValueChanged"
                 is_older = is_write and (fields["state_version"] <= ended_version or fields.get("value") in own_saves)
-                if not (is_older or fields["event"] in ("Renewed", "Detached") or fields["op"] == "keep"):
+                if not (is_older or fields["event"] in ("Renewed", "Rebound", "Detached") or fields["op"] == "keep"):
                     yield event
 
 

@@ -1,26 +1,29 @@
-"""The saves and logouts of a server's handles. `checkers/handle_values.py` and `handle_writes.py` judge them.
+"""The writes of a server's handles. `checkers/handle_values.py`, `handle_writes.py` and `rebinds.py` judge them.
 
 A plain server makes one call and waits for it. A varied one behaves like a packet loop, which cannot wait for a commit:
 it starts several saves as tasks, cancels some, and gives others little time. It also repeats a logout that failed.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from random import Random
+from typing import Any
 
 from jepsen_like.sim.cluster.world import World
 from jepsen_like.sim.hosts.program import Server
+from jepsen_like.sim.hosts.rebind_traffic import rebound
 from raftstore import OutcomeUnknown, RaftstoreError, Reason, SessionHandle
 from raftstore.ownership.transitions import standing
 
 SAVES = (1, 2, 3, 5)  # in one burst
 APART_S = (0, 0, 0.002, 0.02, 0.06)  # between two saves of a burst
 TIMEOUTS_MS = (None, None, None, 1, 5, 60)
-CANCELLED = 0.2  # the share of saves that their caller abandons
+CANCELLED = 0.2  # the share of saves and rebinds that their caller abandons
 CANCEL_MEAN_S = 0.01
-HURRIED = 0.1  # the share of a stream's saves that draw a timeout. With more, too few of them would queue up.
+HURRIED = 0.1  # the share of rebinds and of a stream's saves that draw a timeout. With more, few would queue up.
+REBIND_AFTER_END = 0.1  # the share of rebinds that are repeated once their handle has ended
 LOGOUT_TRIES = 3
 LOGOUT_AGAIN_S = (0, 0.05, 1.0)
 
@@ -51,16 +54,21 @@ class HandleWriter:
 
     async def save_once(self) -> None:
         """Make one save of a steady stream."""
-        timeout_ms = self._rng.choice(TIMEOUTS_MS) if self._rng.random() < HURRIED else None
         with suppress(asyncio.CancelledError):
-            await self._start_save(timeout_ms)
+            await self._start_save(self._rare_timeout_ms())
+
+    def _rare_timeout_ms(self) -> int | None:
+        return self._rng.choice(TIMEOUTS_MS) if self._rng.random() < HURRIED else None
 
     def _start_save(self, timeout_ms: int | None) -> asyncio.Task[None]:
+        return self._start(self._try_save(timeout_ms))
+
+    def _start(self, write: Coroutine[object, None, None]) -> asyncio.Task[None]:
         loop, rng = asyncio.get_running_loop(), self._rng
-        save = loop.create_task(self._try_save(timeout_ms))
+        task = loop.create_task(write)
         if rng.random() < CANCELLED:
-            loop.call_later(rng.expovariate(1 / CANCEL_MEAN_S), save.cancel)
-        return save
+            loop.call_later(rng.expovariate(1 / CANCEL_MEAN_S), task.cancel)
+        return task
 
     async def _try_save(self, timeout_ms: int | None) -> None:
         if self._handle:  # Otherwise the value could follow the one that `on_release` returns.
@@ -69,7 +77,22 @@ class HandleWriter:
 
     async def _save(self, timeout_ms: int | None) -> None:
         value = f"saved-{self._rng.getrandbits(48):x}"
-        await self._recorded("save", partial(self._handle.save, value.encode(), timeout_ms=timeout_ms), value)
+        await self._recorded("save", partial(self._handle.save, value.encode(), timeout_ms=timeout_ms), value=value)
+
+    async def rebind(self) -> None:
+        """Record a new address, whether or not the handle is live."""
+        with suppress(asyncio.CancelledError):
+            await self._start(self._rebind(self._rare_timeout_ms()))
+        if self._rng.random() < REBIND_AFTER_END:
+            await self._handle.wait_ended()
+            await self._rebind(None)
+
+    async def _rebind(self, timeout_ms: int | None) -> None:
+        handle, binding = self._handle, rebound(self._handle.binding, self._rng)
+        call = partial(handle.rebind, binding, timeout_ms=timeout_ms)
+        with suppress(RaftstoreError):
+            entry = await self._recorded("rebind", call, binding=binding.transport_id, was_live=bool(handle))
+            entry["shows"] = handle.binding.transport_id
 
     async def logout(self) -> None:
         """End the session."""
@@ -85,8 +108,9 @@ class HandleWriter:
                 return
         await self._recorded("logout", self._handle.logout)
 
-    async def _recorded(self, kind: str, call: Callable[[], Awaitable[None]], value: str | None = None) -> None:
-        entry = self._server.record(f"host_{kind}", self._handle, value=value, outcome="info", reason=None, until=None)
+    async def _recorded(self, kind: str, call: Callable[[], Awaitable[None]], **asked: object) -> dict[str, Any]:
+        fields = {"value": None, **asked, "outcome": "info", "reason": None, "until": None}
+        entry = self._server.record(f"host_{kind}", self._handle, **fields)
         try:
             await call()
         except RaftstoreError as problem:
@@ -96,6 +120,7 @@ class HandleWriter:
             raise
         else:
             entry["outcome"] = "ok"
+            return entry
         finally:
             entry["until"] = self._world.scheduler.now
             self._world.reached[f"{kind} {entry['reason'] or entry['outcome']}"] += 1

@@ -44,6 +44,7 @@ from jepsen_like.sim.mutants.open_releases import OPEN_RELEASE_MUTANTS
 from jepsen_like.sim.mutants.ownership import OWNERSHIP_MUTANTS
 from jepsen_like.sim.mutants.promises import PROMISE_MUTANTS
 from jepsen_like.sim.mutants.raft import RAFT_MUTANTS
+from jepsen_like.sim.mutants.rebinds import REBIND_MUTANTS
 from jepsen_like.sim.mutants.restore import RESTORE_MUTANTS
 from jepsen_like.sim.mutants.service import SERVICE_MUTANTS
 from jepsen_like.sim.mutants.short_lease import SHORT_LEASE_MUTANTS
@@ -62,6 +63,7 @@ SUBJECTS: dict[str, dict[str, Defect]] = {
     "Hand-overs": HAND_OVER_MUTANTS | OPEN_RELEASE_MUTANTS,
     "Why a handle ends": END_REASON_MUTANTS,
     "Last values": LAST_VALUE_MUTANTS,
+    "New addresses": REBIND_MUTANTS,
     "A call's next attempt": NEXT_ATTEMPT_MUTANTS,
     "How long a session lasts": LIFETIME_MUTANTS,
     "Handles beside `promise`": PROMISE_MUTANTS,

@@ -24,6 +24,7 @@ from jepsen_like.sim.schedules.pauses import PAUSE_SCHEDULES
 from jepsen_like.sim.schedules.programs import PROGRAM_SCHEDULES
 from jepsen_like.sim.schedules.promises import PROMISE_SCHEDULES
 from jepsen_like.sim.schedules.raft import RAFT_SCHEDULES
+from jepsen_like.sim.schedules.rebinds import REBIND_SCHEDULES
 from jepsen_like.sim.schedules.restore import RESTORE_SCHEDULES
 from jepsen_like.sim.schedules.script import Schedule, ScriptedRun, quiet_plan
 from jepsen_like.sim.schedules.short_lease import SHORT_LEASE_SCHEDULES
@@ -51,6 +52,7 @@ SCHEDULES: dict[str, Schedule] = {
     **PROGRAM_SCHEDULES,
     **PROMISE_SCHEDULES,
     **RAFT_SCHEDULES,
+    **REBIND_SCHEDULES,
     **RESTORE_SCHEDULES,
     **SHORT_LEASE_SCHEDULES,
     **STOP_SCHEDULES,

@@ -17,10 +17,11 @@ from jepsen_like.sim.cluster.process import Process
 from jepsen_like.sim.cluster.world import World
 from jepsen_like.sim.hosts.arrival_watch import is_behind_full_backlog
 from jepsen_like.sim.hosts.health import HostWatch
+from jepsen_like.sim.hosts.rebind_traffic import connection_of
 from jepsen_like.sim.workers.program import WorkerProgram
 from raftstore.host.handle import WORKER_LOST
 from raftstore.node.handles.entries import HandleEntry
-from raftstore.node.handles.writes import is_same_binding
+from raftstore.node.handles.writes import is_bound_to
 
 
 class WorkerWatch:
@@ -80,7 +81,7 @@ class WorkerWatch:
             return
         for served in worker.live_handles():
             entry = process.runtime.registry.index.live.get(served.session_id)
-            if entry is not None and entry.handle.binding == served.binding:
+            if entry is not None and connection_of(entry.handle.binding) == connection_of(served.binding):
                 self._world.later(self._nodes.timeout_ns, self._check_taken, worker, entry, now)
 
     def _check_taken(self, worker: WorkerProgram, entry: HandleEntry, since: int) -> None:
@@ -92,7 +93,7 @@ class WorkerWatch:
         if not has_stood_still or not self._nodes.is_good_since(process, since):
             return
         record = process.core.replica.machine.sessions.get(session_id)
-        if record is None or not is_same_binding(record, entry.bound):
+        if record is None or not is_bound_to(record, entry):
             return
         # A move or a call has ended the handle first, and has then failed. See also `hosts/arrival_watch.py`.
         # Allowed by `SessionHost.__init__`: "Omit it if only the client can open a connection; such sessions then wait

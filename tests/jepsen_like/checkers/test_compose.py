@@ -47,6 +47,7 @@ def test_all_checkers_pass_the_tiny_world() -> None:
     run = reference.run(11, ops=400)
     verdicts = check_all(run.history, TEST, run.finals)
     of_hosts = ("handles", "host_rules", "races", "handle_values", "handle_writes", "ends", "listings", "lifetimes")
+    of_hosts += ("rebinds",)
     unchecked = ("availability", "shared_table", "eras", "attach_rules", "lost_owners", "failovers", *of_hosts)
     expected = dict.fromkeys(CHECKERS, True) | dict.fromkeys(unchecked, "not checked")
     assert {name: verdict.valid for name, verdict in verdicts.items()} == expected

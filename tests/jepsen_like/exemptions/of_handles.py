@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from jepsen_like.checkers import handle_values, handle_writes, handles, lifetimes
+from jepsen_like.checkers import handle_values, handle_writes, handles, lifetimes, rebinds
 from tests.jepsen_like.exemptions.border import Border
 from tests.jepsen_like.exemptions.events import (
     birth,
@@ -130,7 +130,20 @@ def logout(outcome, reason, *, has_expired):
     return of_handle(10, "host_logout", outcome=outcome, reason=reason, until=15 * MS, has_expired=has_expired)
 
 
+def offered(rebind_in_flight_ms):
+    rebind = of_handle(5, "host_rebind", binding="t1.1", was_live=True, outcome="info", until=None)
+    offer = event(3_000, "offered", state_version=1, rebind_in_flight_ms=rebind_in_flight_ms, op_timeout_ms=2_000)
+    return judged_by(rebinds, birth(), handle())(rebind, offer)
+
+
 WRITES = [
+    Border(
+        rebinds._early_offers,
+        'age_ms < offer["value"]["op_timeout_ms"]',
+        quoting="The owner first waits for a save or a rebind",
+        inside=offered(2_000),
+        outside=[offered(1_999)],
+    ),
     Border(
         handle_writes._has_rotted,
         'rot["value"]["detail"] == place and opened["index"] < rot["index"] < until["index"]',

@@ -230,7 +230,7 @@ BORDERS = [
     ),
     Border(
         ValueLedger._changes,
-        'is_older or fields["event"] in ("Renewed", "Detached") or fields["op"] == "keep"',
+        'is_older or fields["event"] in ("Renewed", "Rebound", "Detached") or fields["op"] == "keep"',
         quoting="binding or value changes first",
         inside=held(stored(5, "a")),
         outside=[

@@ -136,7 +136,7 @@ STOPS = [
     ),
     Border(
         StopWatch._is_lost,
-        'transition["event"] not in ("Renewed", "Detached") and not _is_save(transition, saved)',
+        'transition["event"] not in ("Renewed", "Rebound", "Detached") and not _is_save(transition, saved)',
         quoting="binding or value changes first",
         inside=stopped(stored(5, "a")),
         outside=[

@@ -56,7 +56,7 @@ def still_bound(reason=None, *, stopped_at=STOPPED_AT, is_running=False, **of_an
     process = process_in(FakeWorld())
     process.runtime.registry = Fake(arrivals=Fake(_offered=Fake(_waiting=())))
     worker = worker_at(process, stopped_at=stopped_at, is_running=is_running)
-    entry = Fake(session_id="s", handle=Fake(reason=reason), bound=record_of())
+    entry = Fake(session_id="s", handle=Fake(reason=reason), bound=record_of(), queue=None)
     watch_of(process, worker, worker_at(process, "b", **of_another))._check_taken(worker, entry, STOPPED_AT)
     return process.world.violations
 

@@ -73,6 +73,7 @@ def whole_run(*, arrives_with: str = "second", saves_during_stop: bool = True) -
     story.arrive(arrives_with)
     if saves_during_stop:
         story.end(save, "ok")
+    story.end(story.call("new", "rebind", life=LIFE, handle="new-1"), "ok")
     story.note("new", "info", "release", life=LIFE, handle="new-1", writes="last")
     story.reconnect("last")
     story.get("last")
@@ -107,7 +108,7 @@ def test_an_obstacle_prevents_a_pass_but_hides_no_violation() -> None:
     assert judge(whole_run(arrives_with="first").events, "a worker exited").valid is False
 
 
-@pytest.mark.parametrize("missing", ["save", "get", "arrival", "reconnect", "end", *KINDS])
+@pytest.mark.parametrize("missing", ["save", "rebind", "get", "arrival", "reconnect", "end", *KINDS])
 def test_a_run_without_some_call_or_fault_does_not_pass(missing: str) -> None:
     events = [event for event in whole_run().events if missing not in (event["f"], event["value"].get("kind"))]
     verdict = judge(events)
