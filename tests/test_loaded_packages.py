@@ -83,8 +83,7 @@ OF_A_WORKER = {"client", "host", "host.worker", "protocol", "system"}
 OF_AN_EMBEDDER = {
     *("config", "members", "protocol", "system"),
     *("audit", "core", "ownership", "raft", "storage", "transport"),
-    *("host", "node", "node.disk", "node.handles", "node.moves", "node.moves.hand_over", "node.requests"),
-    "node.serving",
+    *("host", "node", "node.calls", "node.disk", "node.handles", "node.moves", "node.requests", "node.serving"),
 }
 OF_THE_API = {"node.http", "node.workers"}
 

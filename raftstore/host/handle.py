@@ -77,7 +77,8 @@ class BaseHandle(Unique):
     _is_logout_called = False  # whether `logout` was called while the handle was live
     _is_paced = False  # whether it has ended for another node's `end` or login, which waits for room as a move does
     _release_call: Future[object] | None = None  # the last call of its `on_release`, for callbacks.py
-    _remote: Remote  # set only in a worker
+    if TYPE_CHECKING:  # `get_type_hints` could not resolve it.
+        _remote: Remote  # set only in a worker
 
     def __init__(self, session: Session, owns: Owns, writes: Writes) -> None:
         assert session.binding is not None

@@ -31,6 +31,7 @@ for module, names in (
 ):
     for name in names.split():
         vars(module).pop(name, None)
+os.process_cpu_count = os.cpu_count
 sys.platform = "darwin"
 """
 WITHOUT_GIL = "import sys; sys._is_gil_enabled = lambda: False; "

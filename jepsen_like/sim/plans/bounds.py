@@ -111,6 +111,7 @@ HOST_BOUNDS: dict[str, tuple[int, ...]] = {  # more of all kinds, which only see
     "raftstore.core.hand_over_messages.ROWS_MAX": (1, 2),
     "raftstore.node.moves.notices.NOTICES_PER_STEP_MAX": (1, 3),
     "raftstore.node.moves.notices.NOTICE_LOOKS_MAX": (1, 3),
+    "raftstore.node.calls.driver.BATCH_CALLS_MAX": (1, 3),
 }
 # Seeds without hosts shrink the original of this copy, and the pinned ones among them need the copy as it is.
 KEPT_COPIES = ("raftstore.node.serving.lease_regained.LATE_BINDINGS_MAX",)

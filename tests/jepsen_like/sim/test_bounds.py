@@ -30,6 +30,7 @@ EXEMPT = {  # patterns for the end of a name, by reason
     "It is a duration.": ("*_MS", "*_S", "*_NS", "*_ns"),
     "It is a unit, a code, a version or a part of a format.": (
         *("_MILLION", "*_LEVEL", "*_FORMAT", "FORMAT_VERSION", "*_BITS", "*_MASK", "*_AT", "*_OVERHEAD_BYTES"),
+        "reconciler.*_CODE",
         *("codec.*", "wal_format.*", "snapshot_format.*", "hard_state.*", "wal.SEGMENT_ID_BYTES", "converted.*"),
         *(
             "pysyncobj_adapter.FOLLOWER",
