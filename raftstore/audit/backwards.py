@@ -17,7 +17,7 @@ from raftstore.audit.search import BEGINNING_LINES, needle_for
 from raftstore.protocol.ops import NUMBER_MAX
 
 BACKWARD_BYTES_MAX = 32 << 20  # How much of the trail `session explain` searches for moves before the last one.
-BACKWARD_MAX_S = 3.0  # It also ends that search after this long, and says so.
+BACKWARD_MAX_S = 3.0  # `session explain` searches the trail for this long at most, and then says so.
 
 
 class SearchLimitError(Exception):

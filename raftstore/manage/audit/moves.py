@@ -22,7 +22,7 @@ from raftstore.manage.errors import ProcedureError
 from raftstore.ownership.previous_owner import previous_owner_in
 
 MOVES_SHOWN_MAX = 5  # `session explain` shows this many moves. `audit tail --session` has all of them.
-NEWEST_EVENTS_MAX = 1_024  # It looks for a move that is not in the files yet among this many events.
+NEWEST_EVENTS_MAX = 1_024  # `session explain` reads this many events from memory, because the files lag behind.
 
 
 class Move(NamedTuple):
