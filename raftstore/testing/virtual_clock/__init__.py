@@ -1,6 +1,6 @@
 """A pytest plugin that runs tests on a virtual clock, so that they need not wait for leases and timeouts.
 
-Load it with `-p raftstore.testing.virtual_clock`, or name it in `pytest_plugins` of your top conftest.py. A test with
+Load it with `-p raftstore.testing.virtual_clock`, or name it in `pytest_plugins` of your top `conftest`. A test with
 the marker `virtual_clock` then runs on that clock, together with its fixtures. All other tests keep the real one. It
 works with pytest-asyncio and with `asyncio.run`, and the order of your imports does not matter.
 

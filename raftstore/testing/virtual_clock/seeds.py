@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 @contextmanager
 def seeded_nodes(test_id: str) -> Iterator[None]:
-    # not at the top, because a project's conftest.py may have to prepare these imports
+    # not at the top, because a project's `conftest` may have to prepare these imports
     from raftstore.node.environment import PRODUCTION
     from raftstore.node.runtime import Runtime
 
