@@ -235,29 +235,30 @@ async def drained_node(script: Script) -> None:
 
 @scene(rules.NOTICE, rules.ONE_HANDLE, turn=Turn.ALONE)
 async def drain_with_notice(script: Script) -> None:
-    """A follower is drained, and its worker has `on_notice`. One client obeys, and another one stays."""
-    node = await script.follower()
-    async with script.own_worker(node, "on_notice") as worker:
-        obeying, staying = [await Client.at(script, worker) for _ in range(2)]
+    """The follower whose server has `on_notice` is drained. One client obeys, and another one stays."""
+    server = script.stage.third
+    if await script.leader() == server.node:
+        await script.lead(script.stage.home.node)
+    obeying, staying = [await Client.at(script, server) for _ in range(2)]
 
-        async def has_heard() -> bool:
-            sight = await obeying.handle.look()
-            return sight.announced is not None or not sight.is_live
+    async def has_heard() -> bool:
+        sight = await obeying.handle.look()
+        return sight.announced is not None or not sight.is_live
 
-        async def obey() -> None:
-            await eventually(has_heard, "a notice comes")
-            if (announced := (await obeying.handle.look()).announced) is not None:
-                await obeying.move(Client.reconnect, script.stage.server_at(announced))
+    async def obey() -> None:
+        await eventually(has_heard, "a notice comes")
+        if (announced := (await obeying.handle.look()).announced) is not None:
+            await obeying.move(Client.reconnect, script.stage.server_at(announced))
 
-        began_s = time.monotonic()
-        await together(script.drain_busy_node(node), obey())
-        sight = await staying.look(staying.handle)
-        if sight.ended_s is None or sight.has_lapsed:
-            raise Missed("the drain has not moved the client that stayed")
-        served_ms = (sight.ended_s - began_s) * 1_000
-        await staying.expect(rules.NOTICE, served_ms >= NOTICE_MS, f"its handle has ended after {served_ms:.0f} ms")
-        owner = (await staying.get(worker)).owner
-        await staying.expect(rules.NOTICE, owner == sight.announced, f"it is at {owner}, and not at {sight.announced}")
+    began_s = time.monotonic()
+    await together(script.drain_busy_node(server.node), obey())
+    sight = await staying.look(staying.handle)
+    if sight.ended_s is None or sight.has_lapsed:
+        raise Missed("the drain has not moved the client that stayed")
+    served_ms = (sight.ended_s - began_s) * 1_000
+    await staying.expect(rules.NOTICE, served_ms >= NOTICE_MS, f"its handle has ended after {served_ms:.0f} ms")
+    owner = (await staying.get(server)).owner
+    await staying.expect(rules.NOTICE, owner == sight.announced, f"it is at {owner}, and not at {sight.announced}")
 
 
 @scene(rules.LAST_VALUE, rules.STOP_SAVES, rules.RELEASE_FIRST, turn=Turn.ALONE)
@@ -294,6 +295,7 @@ SCENES = [
     killed_node,
     abandoned_id,
     drained_node,
+    drain_with_notice,
     stopped_node,
 ]
-OF_WORKERS = [drain_with_notice, stopped_node_of_a_paused_worker]
+OF_WORKERS = [stopped_node_of_a_paused_worker]

@@ -42,14 +42,20 @@ async def no_exits(stage: Stage, take: Take) -> None:
     take.judge(rules.NO_EXIT, not exits, "".join(exits[:1]))
 
 
+def _cast_of_one_kind(name: str, *, is_embedded: bool) -> Cast:
+    """Only `third` has `on_notice`, because a grace period would prolong the drains of other scenes."""
+    usual = Part(is_embedded)
+    return Cast(name, [usual, usual, Part(is_embedded, [*usual.options, "on_notice"])])
+
+
 def _act(cast: Cast, played: Sequence[Scene[Stage]]) -> tuple[Cast, list[Scene[Stage]]]:
     last = Scene(no_exits, [rules.NO_EXIT], turn=Turn.LAST)
     return cast, [replace(scene, place=cast.name) for scene in (*played, last)]
 
 
 _ACTS = [
-    _act(Cast("workers", [Part(is_embedded=False)] * len(NODES)), [*_OF_ALL_HOSTS, *_OF_WORKERS]),
-    _act(Cast("embedded", [Part(is_embedded=True)] * len(NODES)), _OF_ALL_HOSTS),
+    _act(_cast_of_one_kind("workers", is_embedded=False), [*_OF_ALL_HOSTS, *_OF_WORKERS]),
+    _act(_cast_of_one_kind("embedded", is_embedded=True), _OF_ALL_HOSTS),
     _act(timers.CAST, [*timers.SCENES, *releases.SCENES]),
 ]
 SCENES = [scene for _, played in _ACTS for scene in played]

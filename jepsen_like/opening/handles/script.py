@@ -124,7 +124,7 @@ class Script:
         return await self.stage.nodes.leader()
 
     async def follower(self) -> str:
-        """Return a node that does not lead."""
+        """Return a node that does not lead. It is never that of `third`, so its drain gives no notice."""
         leader = await self.leader()
         return next(node for node in NODES if node != leader)
 
