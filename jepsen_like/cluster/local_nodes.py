@@ -1,6 +1,5 @@
 """Nodes of `raftstore run` on loopback: those beside which `workers` runs its workers, and sticky ones."""
 
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -33,7 +32,7 @@ class PlantedProcesses(LocalProcesses):
 class LocalNodes(PlantedProcesses):
     """Nodes that take over from each other, and can be cut off."""
 
-    def __init__(self, nodes: Sequence[str], directory: Path, defect: str | None, **settings: Any) -> None:
+    def __init__(self, nodes: Nodes, directory: Path, defect: str | None, **settings: Any) -> None:
         super().__init__(nodes, directory, defect, takeover="auto", **settings)
 
     async def cut_off(self, node: str) -> None:

@@ -13,7 +13,7 @@ It has clusters of its own, so the random faults begin with the same sessions, w
 | `script.py` | One take's faults and verdicts. **Explains why a slow machine is never accused.** |
 | `clients.py` | One session's calls, and what must hold for each of its handles. |
 | `api.py` | Low-level calls, and timers on the cluster's clock. |
-| `moves.py`, `refusals.py`, `races.py`, `ends.py`, `answers.py` | The scenes without faults. |
+| `moves.py`, `rebinds.py`, `refusals.py`, `races.py`, `ends.py`, `answers.py` | The scenes without faults. |
 | `worker_faults.py`, `node_faults.py` | The scenes with faults. |
 | `timers.py`, `releases.py` | The scenes of the cluster with short timers and other options. |
 """

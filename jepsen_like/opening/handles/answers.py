@@ -1,5 +1,6 @@
 """Scenes of what a host tells its program and its operator: listings, bad arguments, promises and the audit trail."""
 
+import itertools
 import time
 from collections import Counter
 from collections.abc import Awaitable
@@ -90,7 +91,7 @@ async def promised_session(script: Script) -> None:
     await together(*map(play, script.stage.places))
 
 
-@scene(rules.EXPLAINED)
+@scene(rules.EXPLAINED, rules.PREVIOUS_OWNER)
 async def audited_life(script: Script) -> None:
     """A client saves, moves in each way, closes its handle, and is ended. Each of its versions needs one event."""
     stage = script.stage
@@ -116,11 +117,16 @@ async def audited_life(script: Script) -> None:
     await api.eventually(has_the_end)
     if any(event["event"] == "AuditGap" for event in events):
         raise Missed(f"{api.node} has caught up from a snapshot")
-    own = (event for event in filter(trail.is_transition, events) if event["session_id"] == client.id)
+    own = [event for event in filter(trail.is_transition, events) if event["session_id"] == client.id]
     counts = Counter(event["state_version"] for event in own if event["node"])
     for version in range(first, last + 1):
         problem = f"version {version} has {counts[version]} audit events that say which node asked"
         client.require(rules.EXPLAINED, counts[version] == 1, problem)
+    for before, event in itertools.pairwise(own):
+        if event["owner"] != before["owner"] and event["from_state"] is not None:
+            named = trail.previous_owner_in(event)
+            problem = f"version {event['state_version']} has left {before['owner']}, but its event names {named}"
+            client.require(rules.PREVIOUS_OWNER, named == before["owner"], problem)
 
 
 SCENES = [listings, bad_arguments, promised_session, audited_life]

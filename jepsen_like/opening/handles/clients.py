@@ -5,9 +5,10 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
-from jepsen_like.opening.handles.messages import Sight, fields_of
+from jepsen_like.opening.handles.messages import Sight, Told, fields_of
 from jepsen_like.opening.handles.script import Script
 from jepsen_like.opening.handles.servers import Handle, Refusal, Server, eventually
+from jepsen_like.opening.handles.stage import PUBLIC_ADDRESSES
 from jepsen_like.opening.scenes import Missed, together
 from jepsen_like.rules import handles as rules
 from jepsen_like.rules.rule import Rule
@@ -95,8 +96,8 @@ class Client:
         call = eventually(lambda: server.ask("arrival", session_id=self.id), f"{self.id} arrives at {server}")
         return await self._bind(f"on_arrival of {server}", server, call, {})
 
-    async def save(self, timeout_ms: int | None = None) -> None:
-        """Save a new value through `handle`."""
+    async def save(self, timeout_ms: int | None = None) -> str:
+        """Save a new value through `handle`, and return it."""
         value = self.new_value()
         self._values.append(value)
         try:
@@ -106,6 +107,7 @@ class Client:
                 self._values.remove(value)
             raise
         self._acknowledge(value)
+        return value
 
     async def use(self, handle: Handle, method: str, **arguments: Any) -> None:
         """Call a method of any of the session's handles."""
@@ -247,6 +249,16 @@ class Client:
         sight = await self.look(self.handle)
         await self.expect(rule, sight.is_live, f"{self.handle} has ended with {sight.reason} after {event}")
 
+    async def expect_told(self, handle: Handle, due: Told) -> None:
+        """Expect that an ended handle said this inside its `on_release`, which must have begun."""
+        told = (await handle.look()).told
+        if told is None:
+            raise Missed(f"on_release of {handle} has not begun")
+        saw = f"on_release of {handle} saw"
+        await self.expect(rules.END_REASON, told.reason == due.reason, f"{saw} {told.reason}, and not {due.reason}")
+        await self.expect(rules.NEXT_NODE, told.move == due.move, f"{saw} the move {told.move}, and not {due.move}")
+        await self.expect(rules.FINAL, told.is_final == due.is_final, f"{saw} is_final={told.is_final}")
+
     async def expect_unspent(self, server: Server, proof: Proof) -> None:
         """Reconnect with a proof that no accepted request of this life has had."""
         outcome = await outcome_of(self.get_and_reconnect(server, proof))
@@ -275,6 +287,11 @@ WAYS: tuple[Way, ...] = (Client.get_and_reconnect, Client.reconnect_with_token, 
 
 NewProof = Callable[[Client], Proof]
 PROOFS: tuple[NewProof, ...] = (Client.counter, Client.token)
+
+
+def moved(cause: str, node: str) -> Told:
+    """Return what a handle says when its session is to go to this node."""
+    return Told("MOVED", cause=cause, node_id=node, public_address=PUBLIC_ADDRESSES[node])
 
 
 async def outcome_of[T](call: Awaitable[T]) -> T | Refusal:

@@ -5,7 +5,7 @@ import time
 from collections.abc import Iterable
 
 from jepsen_like.opening.handles.clients import SLOW_RELEASE_S, Client, outcome_of
-from jepsen_like.opening.handles.messages import Sight, fields_of
+from jepsen_like.opening.handles.messages import Sight, Told, fields_of
 from jepsen_like.opening.handles.puppet import HOST_TTL_MS, KICK
 from jepsen_like.opening.handles.script import Script, scene
 from jepsen_like.opening.handles.servers import Handle, Server, eventually
@@ -20,7 +20,7 @@ ROUNDING_S = 0.05  # Cluster time counts whole milliseconds, on another clock.
 ENDED = (Reason.SESSION_TERMINATED, Reason.SESSION_EXPIRED, Reason.SESSION_NOT_FOUND)
 
 
-@scene(rules.END_WAITS, rules.KICK_REASON, rules.NO_RETURN)
+@scene(rules.END_WAITS, rules.KICK_REASON, rules.FINAL, rules.NO_RETURN)
 async def ends(script: Script) -> None:
     """Each server ends a session whose release is quick, and one whose release is slow. Another client logs out."""
     stage = script.stage
@@ -29,11 +29,14 @@ async def ends(script: Script) -> None:
         client = await Client.at(script, stage.home)
         await client.plan_release(takes_s=takes_s)
         await kick(client, server)
+        await client.expect_told(client.handle, Told(KICK, is_final=True))
         await require_no_return(client, stage.places)
 
     async def log_out() -> None:
         client = await Client.at(script, stage.home)
         await client.use(client.handle, "logout")
+        await client.wait_for_release()
+        await client.expect_told(client.handle, Told("LOGOUT", is_final=True))
         await require_no_return(client, stage.places)
 
     await together(log_out(), *(end(server, takes_s) for server in stage.places for takes_s in (0.0, SLOW_RELEASE_S)))

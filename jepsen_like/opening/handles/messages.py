@@ -7,7 +7,7 @@ or a `refusal`. All times are from `time.monotonic()`, which the processes of a 
 import json
 from base64 import b64encode
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from raftstore import Session
 
@@ -18,6 +18,20 @@ NOTICE_MS = 2_000  # of a puppet with the option `on_notice`
 # The reasons with which a healthy build ends handles on a slow machine. After a pause, the reason comes a moment late.
 # WORKER_LOST is not among them, because a worker that has missed its deadline notices that before its node does.
 _LAPSES = (None, "LEASE_LAPSED", "LOOP_STALLED", "CONNECTION_LOST")
+
+
+class Told(NamedTuple):
+    """What a handle says about its end. The last three fields are those of its `move`."""
+
+    reason: str | None
+    is_final: bool = False
+    cause: str | None = None
+    node_id: str | None = None
+    public_address: str | None = None
+
+    @property
+    def move(self) -> tuple[str | None, ...]:
+        return self.cause, self.node_id, self.public_address
 
 
 @dataclass
@@ -34,6 +48,11 @@ class Sight:
     announced: str | None = None  # the node that its last notice has named
     releases: int = 0  # how many calls of `on_release` have begun
     released_s: float | None = None  # before `on_release` first returned
+    told: Told | None = None  # as the first `on_release` began
+
+    def __post_init__(self) -> None:
+        if self.told is not None:
+            self.told = Told(*self.told)  # JSON has made a list of it.
 
     @property
     def has_lapsed(self) -> bool:

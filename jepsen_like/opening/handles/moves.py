@@ -2,7 +2,8 @@
 
 from contextlib import suppress
 
-from jepsen_like.opening.handles.clients import PROOFS, SLOW_RELEASE_S, WAYS, Client, NewProof, Way, outcome_of
+from jepsen_like.opening.handles.clients import PROOFS, SLOW_RELEASE_S, WAYS, Client, NewProof, Way, moved, outcome_of
+from jepsen_like.opening.handles.messages import Told
 from jepsen_like.opening.handles.script import Script, scene
 from jepsen_like.opening.handles.servers import Handle, Refusal, Server
 from jepsen_like.opening.scenes import Turn, together
@@ -64,18 +65,28 @@ async def slow_hand_over(script: Script) -> None:
     await together(*map(play, WAYS))
 
 
-@scene(rules.RELEASE_FIRST)
+@scene(rules.RELEASE_FIRST, rules.END_REASON, rules.NEXT_NODE, rules.FINAL)
 async def slow_release(script: Script) -> None:
     """The next handle is asked for, and `on_release` of the old one takes its time. It may have begun at a close."""
 
     async def play(way: Way, server: Server, closes: bool) -> None:
         client = await Client.at(script, script.stage.home)
         await client.plan_release(takes_s=SLOW_RELEASE_S)
+        old = client.handle
         closing = [client.use(client.handle, "close")] if closes else []
         await together(*closing, client.move(way, server))
+        if not closes:  # Otherwise either call may have ended it.
+            await client.expect_told(old, _due_after(way, old, server))
 
     places = script.stage.places
     await together(*(play(way, server, closes) for way in WAYS for server in places for closes in (False, True)))
+
+
+def _due_after(way: Way, old: Handle, server: Server) -> Told:
+    """Return what a handle says when its client has got the next one at this server."""
+    if way is Client.login:
+        return Told("NEW_LOGIN", is_final=True)
+    return Told("REPLACED") if server.node == old.server.node else moved("ROAM", server.node)
 
 
 @scene(rules.LAST_VALUE)

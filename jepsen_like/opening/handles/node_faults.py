@@ -8,7 +8,7 @@ import time
 from collections.abc import Awaitable, Sequence
 from typing import Any
 
-from jepsen_like.opening.handles.clients import WAYS, Client, Proof, outcome_of
+from jepsen_like.opening.handles.clients import WAYS, Client, Proof, moved, outcome_of
 from jepsen_like.opening.handles.ends import ROUNDING_S, kick, require_no_return, watch
 from jepsen_like.opening.handles.messages import NOTICE_MS
 from jepsen_like.opening.handles.moves import use_stale_handle
@@ -233,7 +233,7 @@ async def drained_node(script: Script) -> None:
     clients[0].require(rules.DRAINED_END, outcome is None, f"{drained} has refused to end it")
 
 
-@scene(rules.NOTICE, rules.ONE_HANDLE, turn=Turn.ALONE)
+@scene(rules.NOTICE, rules.NEXT_NODE, rules.ONE_HANDLE, turn=Turn.ALONE)
 async def drain_with_notice(script: Script) -> None:
     """The follower whose server has `on_notice` is drained. One client obeys, and another one stays."""
     server = script.stage.third
@@ -259,6 +259,7 @@ async def drain_with_notice(script: Script) -> None:
     await staying.expect(rules.NOTICE, served_ms >= NOTICE_MS, f"its handle has ended after {served_ms:.0f} ms")
     owner = (await staying.get(server)).owner
     await staying.expect(rules.NOTICE, owner == sight.announced, f"it is at {owner}, and not at {sight.announced}")
+    await staying.expect_told(staying.handle, moved("DRAIN", owner))
 
 
 @scene(rules.LAST_VALUE, rules.STOP_SAVES, rules.RELEASE_FIRST, turn=Turn.ALONE)

@@ -22,6 +22,7 @@ from jepsen_like.opening.handles import (
     moves,
     node_faults,
     races,
+    rebinds,
     refusals,
     releases,
     timers,
@@ -32,7 +33,15 @@ from jepsen_like.opening.scenes import Scene, Take, Turn
 from jepsen_like.rules import handles as rules
 from jepsen_like.scratch import scratch_directory
 
-_OF_ALL_HOSTS = [*moves.SCENES, *refusals.SCENES, *ends.SCENES, *answers.SCENES, *races.SCENES, *node_faults.SCENES]
+_OF_ALL_HOSTS = [
+    *moves.SCENES,
+    *rebinds.SCENES,
+    *refusals.SCENES,
+    *ends.SCENES,
+    *answers.SCENES,
+    *races.SCENES,
+    *node_faults.SCENES,
+]
 _OF_WORKERS = [*ends.OF_WORKERS, *worker_faults.SCENES, *node_faults.OF_WORKERS]
 
 

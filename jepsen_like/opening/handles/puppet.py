@@ -15,10 +15,10 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, nullcontext, suppress
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, astuple, dataclass, field
 from typing import Any
 
-from jepsen_like.opening.handles.messages import NOTICE_MS, Message, Sight, fields_of, line_of
+from jepsen_like.opening.handles.messages import NOTICE_MS, Message, Sight, Told, fields_of, line_of
 from raftstore import (
     Binding,
     Host,
@@ -155,6 +155,15 @@ class Puppet:
     async def save(self, number: int, value: str, timeout_ms: int | None) -> None:
         await self._held[number].handle.save(value.encode(), timeout_ms=timeout_ms)
 
+    async def rebind(self, number: int, remote: str) -> None:
+        await self._held[number].handle.rebind(BINDING._replace(remote=remote))
+
+    async def shown(self, number: int) -> Message:
+        """Return the handle's address and epoch, and whether its host shows it as the session's live handle."""
+        handle = self._held[number].handle
+        is_current = self._host.handles.get(handle.session_id) is handle
+        return {"remote": handle.binding.remote, "epoch": handle.epoch, "is_current": is_current}
+
     async def close(self, number: int) -> None:
         await self._held[number].handle.close()
 
@@ -214,6 +223,8 @@ class Puppet:
     async def _on_release(self, handle: SessionHandle) -> bytes | None:
         held = self._hold(handle)
         held.sight.releases += 1
+        move = () if handle.move is None else astuple(handle.move)
+        held.sight.told = held.sight.told or Told(handle.reason, handle.is_final, *move)
         if held.fails:
             raise RuntimeError("the scene lets this release fail")
         if held.takes_s:

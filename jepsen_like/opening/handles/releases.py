@@ -6,7 +6,7 @@ import time
 from collections.abc import Sequence
 
 from jepsen_like.opening.handles.api import Api
-from jepsen_like.opening.handles.clients import SLOW_RELEASE_S, Client, outcome_of
+from jepsen_like.opening.handles.clients import SLOW_RELEASE_S, Client, moved, outcome_of
 from jepsen_like.opening.handles.ends import ROUNDING_S
 from jepsen_like.opening.handles.races import HELD_UP_MAX_S
 from jepsen_like.opening.handles.script import Script, scene
@@ -64,7 +64,7 @@ async def _reconnect_without_a_veto(client: Client, server: Server, rule: Rule) 
     await client.continue_with(outcome)
 
 
-@scene(rules.LAST_VALUE, rules.RELEASE_FIRST)
+@scene(rules.LAST_VALUE, rules.RELEASE_FIRST, rules.NEXT_NODE)
 async def migration(script: Script) -> None:
     """An operator moves a session with a slow release to an embedded host that has `on_arrival`."""
     target = script.stage.third
@@ -73,7 +73,9 @@ async def migration(script: Script) -> None:
         client = await Client.at(script, server, ttl_ms=CANARY_TTL_MS)
         await client.plan_release(takes_s=SLOW_RELEASE_S, has_last_value=True)
         await Api(script, server.node).change("migrate", client.handle.session, to=target.node)
+        old = client.handle
         await client.move(Client.arrival, target)
+        await client.expect_told(old, moved("MIGRATION", target.node))
 
     await at_both_hosts(script, play)
 

@@ -20,6 +20,7 @@ from raftstore.testing.files import CONFIG_NAME
 from raftstore.testing.waiting import until
 
 NODES = ("n1", "n2", "n3")
+PUBLIC_ADDRESSES = {"n1": "127.0.0.1:4001", "n2": "127.0.0.1:4002", "n3": "127.0.0.1:4003"}  # Nothing dials them.
 LEASE_S = 3.0  # Three scenes wait for one. It still outlasts an election when its renewal is due.
 CANARY_TTL_MS = 3_600_000  # whatever TTL its host has
 TIMING_MS = {
@@ -55,7 +56,8 @@ class Stage:
     """
 
     def __init__(self, cast: Cast, directory: Path, logs: Path, defect: str | None) -> None:
-        self.nodes = LocalNodes(NODES, directory, defect, timing=TIMING_MS, sessions=cast.sessions)
+        tables = {node: {"public_address": PUBLIC_ADDRESSES[node]} for node in NODES}
+        self.nodes = LocalNodes(tables, directory, defect, timing=TIMING_MS, sessions=cast.sessions)
         self.canaries: dict[Server, Handle] = {}  # for each shared server, a handle that no scene touches
         self.drained: set[str] = set()
         self.stopped: set[str] = set()
