@@ -3,7 +3,12 @@
 Usage: python tcp_server.py CLUSTER_CONF NODE_ID
 
 A client first sends "login", or "ID SECRET COUNTER" to reconnect. A real server needs
-TLS to protect that secret.
+TLS to protect that secret. These lines tell a client to leave:
+
+    leave DRAIN ADDRESS   Reconnect there soon. Until then, you are still served here.
+    bye MOVED ADDRESS     Your session is moving there.
+    bye DISPLACED         Another connection is taking it, so do not take it back.
+    bye REASON            Reconnect at any server.
 """
 
 import asyncio
@@ -14,12 +19,16 @@ import signal
 import sys
 from asyncio import StreamReader, StreamWriter
 from functools import partial
+from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 from raftstore import (
     Binding,
     ClusterConfig,
+    EndReason,
+    MoveCause,
     Node,
+    Notice,
     RaftstoreError,
     SessionHandle,
     SessionHost,
@@ -27,11 +36,44 @@ from raftstore import (
 
 # A session lasts until its handle is closed, so disconnect silent clients.
 IDLE_S = 300
-states: WeakKeyDictionary[SessionHandle, dict[str, int]] = WeakKeyDictionary()
 
 
-def last_value(handle: SessionHandle) -> bytes | None:
-    return json.dumps(states[handle]).encode() if handle in states else None
+class Client(NamedTuple):
+    writer: StreamWriter
+    state: dict[str, int]
+
+
+clients: WeakKeyDictionary[SessionHandle, Client] = WeakKeyDictionary()
+
+
+def send_away(handle: SessionHandle, notice: Notice) -> None:
+    address = notice.public_address or "anywhere"
+    clients[handle].writer.write(f"leave DRAIN {address}\n".encode())
+
+
+def why_ended(handle: SessionHandle) -> str:
+    if handle.move is not None and handle.move.cause is not MoveCause.ROAM:
+        return f"MOVED {handle.move.public_address or 'anywhere'}"
+    if handle.reason in (EndReason.MOVED, EndReason.REPLACED, EndReason.NEW_LOGIN):
+        return "DISPLACED"
+    return str(handle.reason)
+
+
+def hang_up(handle: SessionHandle, writer: StreamWriter) -> None:
+    if not writer.is_closing():
+        writer.write(f"bye {why_ended(handle)}\n".encode())
+        writer.close()
+
+
+def release(handle: SessionHandle) -> bytes | None:
+    if handle not in clients:  # Its login or reconnect did not return.
+        return None
+    hang_up(handle, clients[handle].writer)
+    return json.dumps(clients[handle].state).encode()
+
+
+def new_host(node: Node) -> SessionHost:
+    return SessionHost(node, on_notice=send_away, on_release=release, release_veto=False)
 
 
 def digest(secret: str) -> str:
@@ -65,11 +107,13 @@ async def serve(host: SessionHost, reader: StreamReader, writer: StreamWriter) -
         request = await read_line(reader)
         async with await bind(host, request, writer) as handle:
             # Continue from `handle.value`, which may be newer than `session.value`.
-            state = states[handle] = json.loads(handle.value or b"")
+            state = json.loads(handle.value or b"")
+            clients[handle] = Client(writer, state)
             while (line := await read_line(reader)) and handle.is_live:
                 state["lines"] += 1
                 writer.write(b"%d %s" % (state["lines"], line))
                 await asyncio.wait_for(writer.drain(), IDLE_S)
+        hang_up(handle, writer)  # A line may arrive before `release` runs.
     except (RaftstoreError, OSError, ValueError) as problem:
         print(f"closing a connection: {problem!r}", file=sys.stderr)
     finally:
@@ -78,7 +122,7 @@ async def serve(host: SessionHost, reader: StreamReader, writer: StreamWriter) -
 
 async def main(config_file: str, node_id: str) -> None:
     node = Node(ClusterConfig.load(config_file), node_id)
-    host = SessionHost(node, on_release=last_value, release_veto=False)
+    host = new_host(node)
     address = node.config.node(node_id).public_address
     if address is None:
         sys.exit(f"{node_id} needs a public_address in {config_file}")
@@ -90,7 +134,7 @@ async def main(config_file: str, node_id: str) -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, failure.cancel)
     await asyncio.wait([failure])
-    server.close()
+    server.close()  # Open connections stay, so that their clients get the notice.
     await node.stop(drain=failure.cancelled())
     if not failure.cancelled():
         sys.exit(failure.result())

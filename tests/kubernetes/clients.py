@@ -29,7 +29,10 @@ class Lines:
     def ask(self, line, within_s=ANSWER_S):
         self._socket.settimeout(within_s)
         self._socket.sendall(f"{line}\n".encode())
-        if answer := self._reader.readline():
+        answer = self._reader.readline()
+        while answer.startswith("leave "):  # These clients stay, so that the drain has to move them.
+            answer = self._reader.readline()
+        if answer and not answer.startswith("bye "):
             return answer.strip()
         raise ConnectionResetError("the server has closed the connection")
 
