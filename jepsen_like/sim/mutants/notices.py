@@ -2,9 +2,17 @@
 
 from jepsen_like.sim.patching import Defect, attribute, edit
 from raftstore.node.handles.application import HandleApplication
+from raftstore.node.moves.hand_over import HandOvers
 from raftstore.node.moves.notices import Notices
 
 _IS_LATE = "now_s >= notice.deadline"
+_RELEASE = "yield from runtime.releaser.release(departure, self._explain(departure))"
+_NO_RELEASE_AFTER_A_NOTICE = f"""handles = runtime.application.handles
+notice = handles.notice_ms(session_id) and handles.notice_of(session_id)
+if notice and notice.node_id == departure.requester:
+    self._departures.advance(departure, Phase.HANDING_OVER)
+else:
+    {_RELEASE}"""
 
 NOTICE_MUTANTS: dict[str, Defect] = {
     "notice-ends-the-handle": Defect(
@@ -14,6 +22,20 @@ NOTICE_MUTANTS: dict[str, Defect] = {
             HandleApplication.give_notice,
             "entry.notice = notice",
             'entry.notice = notice\nself._registry.end(session_id, "MOVED")',
+        ),
+    ),
+    "notice-counts-as-a-release": Defect(
+        "The announced node may take a session whose handle is still live at its owner.",
+        "dual_owner",
+        edit(HandOvers._release, _RELEASE, _NO_RELEASE_AFTER_A_NOTICE),
+    ),
+    "notice-pins-the-handle": Defect(
+        "A handle that has had a notice stays live, also when its client has arrived at the announced node.",
+        "handles",
+        edit(
+            HandleApplication.give_notice,
+            "entry.notice = notice",
+            "entry.notice = notice\nentry.handle._owns = entry.handle._end = lambda *_: True",
         ),
     ),
     "drain-gives-no-notice": Defect(

@@ -112,6 +112,8 @@ def new_handle(run: ScriptedRun) -> None:
 
 NOTICE_SCHEDULES: dict[str, Schedule] = {
     "notice-ends-the-handle": Schedule(noticing("obey", workers=2), leaving_clients),
+    "notice-counts-as-a-release": Schedule(noticing("obey"), leaving_clients),
+    "notice-pins-the-handle": Schedule(noticing("obey"), leaving_clients),
     "drain-gives-no-notice": Schedule(noticing("obey"), leaving_clients),
     "drain-ignores-the-deadline": Schedule(noticing("ignore", workers=2), staying_clients),
     "drain-waits-for-on-notice": Schedule(noticing("hang"), staying_clients),
