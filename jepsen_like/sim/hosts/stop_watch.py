@@ -20,7 +20,7 @@ from jepsen_like.sim.cluster.world import World
 from jepsen_like.sim.hosts.health import HostWatch
 from jepsen_like.sim.hosts.program import Server, Watched
 from jepsen_like.sim.machine.virtual_time import MS, Life
-from raftstore.node.serving.departures import Cause
+from raftstore.node.serving.departures import Cause, Phase
 from raftstore.ownership.transitions import standing
 from raftstore.status import DrainProgress
 
@@ -31,6 +31,7 @@ WAITS_COMPARED = "unserved time in a stop or drain compared"
 
 STOP_LIMIT_MS = 25_000  # the documented default, on the clock of the process that stops
 EXTRA_MAX_MS = 3_000  # how long a client may be unserved beyond its own callback
+OFFER_MAX_MS = 6_000  # how long an owner may hold a last value for a node that does not take the session
 PROBE_MS = 500  # how soon the first callback must end for that
 SUCCESS = re.compile(r"is stopping, and released \S+ sessions? in ")
 
@@ -106,19 +107,25 @@ class StopWatch:
         if self._is_undisturbed(drain):
             drain.live = _due_after_drain(drain.live, progress)
             self._check_releases(drain)
-            self._check_values_of_drain(drain)
+            self._check_values_of_drain(drain, progress)
             self._check_renewals(drain)
         return progress
 
-    def _check_values_of_drain(self, drain: Departure) -> None:
-        """An undone drain does not wait for a client's own hand-over, so the value of that is judged later."""
+    def _check_values_of_drain(self, drain: Departure, progress: DrainProgress) -> None:
+        """Judge each last value now, unless the drain has given up on a session that another node is taking.
+
+        Allowed by `Node.undrain`: "A drain in progress is stopped first, and counts the remaining sessions as failed."
+        Allowed by docs/reference/hosts.md, "While a session is released": "Until the session is taken or kept, that
+        value is not on disk, so it is lost if the call fails and the owner crashes."
+        """
         with_values = [one for one in drain.live if one.releases]
-        departures = drain.process.runtime.departures if with_values else ()
-        handed_over = {one.session_id for one in departures if one.cause is Cause.HAND_OVER}
-        open_ones = [one for one in with_values if one.handle.session_id in handed_over]
+        departures = drain.process.runtime.departures if with_values and progress["failed"] else ()
+        begun = {one.session_id for one in departures if one.cause is Cause.HAND_OVER and one.phase > Phase.QUEUED}
+        open_ones = [one for one in with_values if one.handle.session_id in begun]
         self._check_values(replace(drain, live=[one for one in with_values if one not in open_ones]))
         if open_ones:
-            self._world.later(self._nodes.timeout_ns, self._check_values_later, replace(drain, live=open_ones))
+            due_ns = OFFER_MAX_MS * MS + self._nodes.timeout_ns
+            self._world.later(due_ns, self._check_values_later, replace(drain, live=open_ones))
 
     async def stop_worker(self, worker: Server, stop_host: Callable[[], Awaitable[None]]) -> None:
         """Stop a worker's host, and check the outcome. Its node saves the values, so it gets time for that."""

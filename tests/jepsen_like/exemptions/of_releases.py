@@ -1,11 +1,14 @@
 """The borders of the checks of stops, drains and open releases."""
 
+from functools import partial
+
 from jepsen_like.sim.cluster.offers import Offers
 from jepsen_like.sim.hosts import stop_watch
 from jepsen_like.sim.hosts.notice_watch import NoticeWatch
 from jepsen_like.sim.hosts.program import Watched
 from jepsen_like.sim.hosts.stop_watch import Departure, StopWatch
 from jepsen_like.sim.machine.virtual_time import MS
+from raftstore.node.serving.departures import Cause, Phase
 from raftstore.protocol import ops
 from tests.jepsen_like.exemptions.border import Border, case
 from tests.jepsen_like.exemptions.events import event, handle, of_handle, rot, stored, transition
@@ -87,6 +90,30 @@ def drained(*, live, failed):
     return process.world.violations
 
 
+@case
+def drained_during(cause=Cause.HAND_OVER, phase=Phase.OFFERED, *, session_id="s", failed=1, is_saved_later=True):
+    """A drain returns during this departure. The last value of "s" is not saved yet."""
+    world = FakeWorld(handle(), host=Fake(release_lock_ms=0, release_queries=1))
+    postponed = []
+    world.later = lambda _delay, work, *arguments: postponed.append(partial(work, *arguments))
+    process = process_in(world)
+    process.runtime.departures = [Fake(session_id=session_id, cause=cause, phase=phase)]
+    server = FakeServer(process)
+    watched = serve(server)
+
+    async def run():
+        watched.is_live = False
+        watched.releases.append({"outcome": "ok", "value": "last"})
+        return {"failed": failed}
+
+    finish(StopWatch(world, health_of(process), returning([server]))._drain(process, run))
+    if is_saved_later:
+        world.history = FakeWorld(handle(), SAVED).history
+    for work in postponed:
+        work()
+    return world.violations
+
+
 NOTICED_SINCE = NOW - DEADLINE_MS * MS
 SAVED = stored(NOW_MS + 1, "last")
 
@@ -162,6 +189,24 @@ STOPS = [
         quoting="how many moved and failed",
         inside=drained(live=2, failed=2),
         outside=[drained(live=2, failed=1), drained(live=1, failed=0)],
+    ),
+    Border(
+        StopWatch._check_values_of_drain,
+        "one.handle.session_id in begun",
+        quoting=("counts the remaining sessions as failed", "Until the session is taken or kept"),
+        inside=drained_during(),
+        outside=[
+            drained_during(failed=0),
+            drained_during(phase=Phase.QUEUED),
+            drained_during(Cause.DRAIN, Phase.PROPOSED),
+            drained_during(session_id="other"),
+        ],
+    ),
+    Border(
+        StopWatch._check_values,
+        "self._is_lost(departure, watched, value)",
+        inside=drained_during(),
+        outside=[drained_during(is_saved_later=False)],
     ),
 ]
 
