@@ -1,5 +1,7 @@
 """`raftstore init` writes the address at which clients reach each node."""
 
+import re
+
 import pytest
 
 from raftstore import ClusterConfig
@@ -42,3 +44,18 @@ def test_bad_input_writes_nothing(tmp_path, options, problem):
     result = cli("init", str(tmp_path), *options.split())
     assert result.exit_code in (1, 2) and problem in result.stderr, result.output
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(
+    ("has_bundles", "options", "advice"),
+    [
+        (False, "", ["start that program"]),
+        (True, "", ["run `raftstore unpack - DIR` as its user"]),
+        (True, "--worker-group app", []),
+    ],
+)
+def test_the_next_steps_include_those_of_an_embedded_node(tmp_path, monkeypatch, has_bundles, options, advice):
+    monkeypatch.setattr("raftstore.cli.init.runs_as_services", lambda _: has_bundles)
+    result = cli("init", str(tmp_path), *options.split())
+    assert result.exit_code == 0, result.output
+    assert re.findall(r"If your program embeds its node, (.*) instead", result.stdout) == advice
