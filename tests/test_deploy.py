@@ -12,6 +12,7 @@ import pytest
 from raftstore import deploy
 from raftstore.host.dispatch import STOP_RELEASES_MAX_MS
 from raftstore.host.notices import NOTICE_MAX_MS
+from tests.systemd.three_machines import steps_of
 
 ROOT = Path(__file__).parents[1]
 UNIT = deploy.path(deploy.UNIT)
@@ -22,6 +23,13 @@ def test_each_grace_period_has_room_for_a_pod_whose_workers_give_notice() -> Non
     pattern = r"(?:TimeoutStopSec=|stop_grace_period: |terminationGracePeriodSeconds: )(\d+)"
     periods_s = [int(seconds) for file in files for seconds in re.findall(pattern, file.read_text())]
     assert len(periods_s) >= 3 and min(periods_s) > (NOTICE_MAX_MS + 2 * STOP_RELEASES_MAX_MS) / 1_000
+
+
+def test_the_unit_of_an_embedded_node_has_the_reserve_of_ours() -> None:
+    pattern = r"(?m)^(?:Nice|CPUWeight|MemoryMin|OOMScoreAdjust|Slice|TimeoutStopSec)=.*"
+    guide = "".join(commands for _, commands in steps_of("With an embedded node"))
+    ours = re.findall(pattern, UNIT.read_text())
+    assert len(ours) == 6 and re.findall(pattern, guide) == ours
 
 
 def test_systemd_accepts_the_unit(tmp_path: Path) -> None:

@@ -1,15 +1,14 @@
 """Follows docs/embed/three-machines.md: a server that embeds its node, under its own user."""
 
 import contextlib
-import re
 import socket
 
 import pytest
 
 from tests.systemd.machines import PATIENCE_S, Network, until
 from tests.systemd.office import GUIDE
+from tests.systemd.three_machines import steps_of
 
-PAGE = GUIDE.parents[1] / "embed/three-machines.md"
 EXAMPLE = GUIDE.parents[2] / "examples/tcp_server.py"
 
 
@@ -40,7 +39,7 @@ def talk(lan, address):
 
 def test_a_session_outlives_the_service_of_its_machine(lan):
     desk, second = lan["vpn-1"], lan["vpn-2"]
-    for where, commands in re.findall(r"```sh\n# on (.*?)\n(.*?)```", PAGE.read_text(), re.DOTALL):
+    for where, commands in steps_of("With an embedded node"):
         for machine in lan.machines.values() if where == "each machine" else [lan[where]]:
             machine.type(commands)
     assert second.type("ps -o user= -C python") == "app"

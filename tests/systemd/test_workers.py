@@ -1,4 +1,4 @@
-"""Follows docs/embed/workers.md: three nodes as root, each with two uvicorn workers under their own user."""
+"""Follows docs/embed/three-machines.md: three nodes as root, each with two uvicorn workers under their own user."""
 
 import contextlib
 import re
@@ -8,8 +8,8 @@ import pytest
 
 from tests.systemd.machines import PATIENCE_S, Network, until
 from tests.systemd.office import GUIDE
+from tests.systemd.three_machines import steps_of
 
-PAGE = GUIDE.parents[1] / "embed/workers.md"
 EXAMPLE = GUIDE.parents[2] / "examples/web_worker.py"
 
 
@@ -42,7 +42,7 @@ def has_all_workers(desk):
 
 def test_workers_run_under_their_own_user_beside_remote_commands(lan):
     desk, second = lan["vpn-1"], lan["vpn-2"]
-    *setup, (_, check) = re.findall(r"```sh\n# on (.*?)\n(.*?)```", PAGE.read_text(), re.DOTALL)
+    *setup, (_, check) = steps_of("With workers")
     for where, commands in setup:
         for machine in lan.machines.values() if where == "each machine" else [lan[where]]:
             machine.type(commands)
