@@ -176,7 +176,8 @@ async def closed_handles(script: Script) -> None:
         outcome = await outcome_of(client.save())
         if isinstance(outcome, Refusal) and not outcome.rejects_with(*ENDED):
             raise outcome
-        await client.expect(rules.WINDOW, outcome is None, "it has ended with a window in which its client returned")
+        is_saved = not isinstance(outcome, Refusal)
+        await client.expect(rules.WINDOW, is_saved, "it has ended with a window in which its client returned")
 
     async def leaves_late(server: Server, _: Server) -> None:
         client = await Client.at(script, server)
