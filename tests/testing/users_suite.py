@@ -11,6 +11,7 @@ import time
 from queue import Empty, SimpleQueue
 from time import monotonic, sleep
 
+import _time_machine
 import pytest
 import pytest_asyncio
 import uvloop
@@ -54,6 +55,18 @@ def test_without_the_marker_all_is_real():
     assert before_s <= min(readings) <= max(readings) <= after_s
     assert pickle.loads(pickle.dumps(sleep)) is sleep
     assert isinstance(uvloop.run(running_loop()), uvloop.Loop)
+
+
+def test_time_machine_finds_the_functions_that_it_rewrites():
+    assert _time_machine.HAS_REAL_FUNCTION
+
+
+def test_a_subclass_of_a_queue_need_not_initialize_it():
+    class Named(SimpleQueue):
+        def __init__(self, name):
+            self.name = name
+
+    Named("jobs").put(1)
 
 
 async def running_loop():

@@ -6,6 +6,7 @@
 import asyncio
 import contextlib
 import functools
+import importlib
 import os
 import queue
 import selectors
@@ -17,7 +18,7 @@ from collections import deque
 from collections.abc import Callable
 from multiprocessing.process import BaseProcess
 from types import ModuleType
-from typing import Any
+from typing import Any, Self
 
 import uvloop
 
@@ -81,8 +82,13 @@ class LoopSelector(selectors.EpollSelector):
 
 
 class SimpleQueue[T](queue.SimpleQueue[T]):
-    def __init__(self) -> None:
-        self._getters: deque[ThreadWait] = deque()
+    _getters: deque[ThreadWait]
+
+    def __new__(cls, *_arguments: object, **_keywords: object) -> Self:
+        """The real class needs no call of `__init__`, so a subclass may omit that."""
+        new = super().__new__(cls)
+        new._getters = deque()
+        return new
 
     def put(self, item: T, block: bool = True, timeout: float | None = None) -> None:
         super().put(item)
@@ -244,9 +250,16 @@ def _note_listeners() -> None:
     socket.socket.listen = listen  # type: ignore[method-assign, assignment]
 
 
+def _import_time_machine() -> None:
+    """Its C module takes the functions of `time` when it is imported. Any but the real ones crash the process."""
+    with contextlib.suppress(ImportError):
+        importlib.import_module("_time_machine")
+
+
 @functools.cache
 def install() -> None:
     """Patch the standard library and uvloop, and the modules that have already imported names from them."""
+    _import_time_machine()
     functions = [
         _replace_function(time, "monotonic_ns", lambda real: CLOCK.now_ns()),
         _replace_function(time, "monotonic", lambda real: CLOCK.now_ns() / 1e9),
