@@ -55,7 +55,8 @@ def tail(
     machine that has the audit files. Anywhere else, add `--since`, or the node has to send the whole trail. For a
     WireGuard client, `--session` also shows who added, changed or removed it.
 
-    `--session`, `--since` and `--after` show all matching events. With an explicit `--lines` they show the last ones.
+    `--session` and `--since` show all matching events, or the last ones with an explicit `--lines`. `--after` ignores
+    that option, so that it can resume any command without a gap.
 
     If the node stops sending before its newest event, the exit status is 1, and the message says how to resume.
 
@@ -70,7 +71,7 @@ def tail(
         lines = int(target.node_id)  # As with tail(1). Otherwise -n names the node, as in every other command.
         target = target.at(None)
         has_count = True
-    is_selection = (after, session_id, since_ms) != (None, None, None)
+    is_selection = after is None and (session_id, since_ms) != (None, None)
     printer = _Printer(target.output, lines if has_count and is_selection else None)
 
     def is_new(event: dict[str, Any]) -> bool:

@@ -38,3 +38,10 @@ def test_a_session_obeys_only_an_explicit_count(cluster, options, numbers):
     result = cluster.run("audit", "tail", "--session", "alice", *options, "-o", "json")
     assert result.exit_code == 0, result.output
     assert [json.loads(line)["number"] for line in result.stdout.splitlines()] == numbers
+
+
+def test_resuming_with_after_skips_no_event_despite_a_count(cluster):
+    for _ in range(8):
+        cluster.call(cluster.nodes["vpn-1"].add_event)
+    result = cluster.run("audit", "tail", "--lines", "2", "--after", "3", "-o", "json")
+    assert [json.loads(line)["number"] for line in result.stdout.splitlines()] == [4, 5, 6, 7, 8]
