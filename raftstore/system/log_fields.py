@@ -3,7 +3,7 @@
 A filter on our own loggers finds them, so code that logs nothing pays nothing, and a call rarely has to name them:
 
 - The session is the argument that follows the word "session", as in "%s keeps session %s".
-- The node is the one that the calling thread works for. If there are several, it is the one that begins the message.
+- The node is the one that the calling thread works for, unless there are several.
 
 Where that does not tell, a call passes `extra=about(handle)`, or `extra=about(session_id)`.
 """
@@ -51,7 +51,9 @@ def about(subject: object) -> dict[str, object]:
 
 
 def add_fields(record: logging.LogRecord) -> bool:
-    """Set the fields that have no value yet. Call this on the thread that logs. As a filter, it passes each record."""
+    """Set the fields that have no value yet. As a filter, it passes each record."""
+    if record.thread not in (None, threading.get_ident()) and hasattr(record, "node_id"):
+        return True  # It comes from the log queue, and the nodes may have changed since.
     fields = vars(record)
     arguments = record.args if isinstance(record.args, tuple) else ()
     subject = fields.pop(_ABOUT, None)
@@ -63,7 +65,7 @@ def add_fields(record: logging.LogRecord) -> bool:
         fields["session_id"] = subject if isinstance(subject, str) else getattr(subject, "session_id", None)
     if fields.get("node_id") is None:
         handles_node = getattr(getattr(subject, "session", None), "owner", None)
-        fields["node_id"] = handles_node or _node_of_this_thread(str(record.msg), arguments)
+        fields["node_id"] = handles_node or _node_of_this_thread()
     return True
 
 
@@ -72,16 +74,13 @@ def _session_in(message: str, arguments: tuple[object, ...]) -> object:
     return next((argument for word, argument in pairs if word), None)
 
 
-def _node_of_this_thread(message: str, arguments: tuple[object, ...]) -> str | None:
+def _node_of_this_thread() -> str | None:
     """A thread that works for no node in particular, such as one that writes files, may work for any."""
     known = list(_threads.copy().items())
     thread = threading.current_thread()
     users = [user for user, threads in known if thread in threads] or [user for user, _ in known]
     node_ids = {user.node_id for user in users}
-    if len(node_ids) == 1:
-        return node_ids.pop()
-    first = arguments[0] if arguments and message.startswith("%s") else None
-    return first if isinstance(first, str) and first in node_ids else None
+    return node_ids.pop() if len(node_ids) == 1 else None
 
 
 for _logger in map(logging.getLogger, LOGGERS):

@@ -8,6 +8,7 @@ import threading
 import pytest
 
 from raftstore import Binding, SessionHost, local_cluster
+from raftstore.raft.replication import LOST_ENTRIES
 from raftstore.service.logs import JsonFormatter
 from raftstore.system.log_fields import LOGGERS, about, stop_working_for, work_for
 from raftstore.testing.waiting import until
@@ -59,16 +60,16 @@ async def test_a_worker_names_its_node(caplog):
     assert fields_of(caplog, "this worker is stopping") == {(server.node.node_id, None)}
 
 
-def test_nodes_that_share_a_thread_are_told_apart_by_the_message(caplog):
+def test_no_node_is_guessed_if_several_share_a_thread(caplog):
     users = [User("a"), User("b")]
     for user in users:
         work_for(user)
     log.warning("%s keeps session %s for %d ms", "b", "alice", 5)
-    log.warning("link to %s", "b")
+    log.warning(LOST_ENTRIES, "b", 7)  # "b" is the peer
     stop_working_for(users[1])
     log.warning("%s is a peer", "b", extra=about("bob"))
     stop_working_for(users[0])
-    assert [(one.node_id, one.session_id) for one in caplog.records] == [("b", "alice"), (None, None), ("a", "bob")]
+    assert [(one.node_id, one.session_id) for one in caplog.records] == [(None, "alice"), (None, None), ("a", "bob")]
     assert '"session": "alice"' in JsonFormatter("b").format(caplog.records[0])
 
 
@@ -79,6 +80,19 @@ def test_a_helper_thread_works_for_the_only_node(caplog):
     helper.join()
     stop_working_for(user)
     assert fields_of(caplog, "disk") == {("a", None)}
+
+
+def test_a_queued_record_is_not_given_to_the_node_that_is_left(caplog):
+    users = [User("a"), User("b")]
+    for user in users:
+        work_for(user)
+    log.warning("the disk is slow")
+    stop_working_for(users[1])
+    writer = threading.Thread(target=log.handle, args=(caplog.records[0],))
+    writer.start()
+    writer.join()
+    stop_working_for(users[0])
+    assert fields_of(caplog, "disk") == {(None, None)}
 
 
 def test_a_programs_record_factory_may_set_the_same_attributes(caplog):
