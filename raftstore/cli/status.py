@@ -69,7 +69,7 @@ def status(target: Target, watch: bool, wide: bool) -> None:
          sessions wait for a new owner, a drain leaves no standby, a missing connection leaves the majority
          dependent on one node, a second process with a member's id was refused in the last 15 minutes, a node
          does not enforce a line of the local file `revoked`, or an audit trail is incomplete or fills its disk.
-      3  No node has a majority, so the cluster refuses all changes, and its gateways serve nobody.
+      3  No node that answers has a majority. Without one, changes are refused, and gateways serve nobody.
       1  No node answers, histories differ, or there are two clusters or two holders of the virtual IP.
     """
     if watch and target.output == "table":

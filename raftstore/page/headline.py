@@ -5,7 +5,14 @@ from typing import Literal, NamedTuple
 
 from raftstore.config import ClusterConfig
 from raftstore.manage.status.causes import Cause, Condition
-from raftstore.manage.status.verdict import RULE_OUT_SLOWNESS, STILL_STARTING, about_working_vpn, problems, verdict
+from raftstore.manage.status.verdict import (
+    RULE_OUT_SLOWNESS,
+    STILL_STARTING,
+    about_working_vpn,
+    problems,
+    unseen_majority,
+    verdict,
+)
 from raftstore.manage.views import WAITS_LONGER, Views, answers
 
 DOWN = {Cause.NO_MAJORITY, Cause.NOT_BOOTSTRAPPED}
@@ -103,9 +110,9 @@ def _without_manual(advice: str) -> tuple[str, tuple[str, ...]]:
 
 def _about_vpn(views: Views, causes: set[Cause]) -> str:
     """Return the headline's statement about the VPN. Only answers to clients show that the VPN is up."""
-    if causes & DOWN:
+    if causes & DOWN and not unseen_majority(views):
         return "The VPN is down"
-    if causes & MAY_BE_DOWN:
+    if causes & (DOWN | MAY_BE_DOWN):
         return "The VPN may be down"
     if Cause.SESSIONS_WAIT in causes:
         return "Clients are waiting for a gateway"

@@ -7,6 +7,7 @@ from raftstore.config.timings import BUSY
 from raftstore.manage.status.remarks import remarks
 from raftstore.manage.status.verdict import verdict
 from raftstore.manage.views import TimedOut, Unanswered
+from raftstore.page.headline import summary
 from tests.support.fake_node import FakeNode, first_map
 from tests.support.statuses import address_status
 
@@ -43,6 +44,16 @@ def test_the_survivor_of_a_vpn_gives_the_remedy_and_nothing_else():
     assert "the VPN is down" in said and "start or reconnect vpn-2 or vpn-3" in said
     assert '"Two machines are down"' in said and "only once both are known to be powered off" in said
     assert "--timeout" not in said
+
+
+def test_nodes_that_do_not_answer_may_be_the_majority():
+    alone = {"vpn-1": cut_off(), "vpn-2": OFF, "vpn-3": OFF}
+    assert str(verdict(alone, VPN)).startswith(
+        "No node that answers has a majority. Unless vpn-2 and vpn-3 are only cut off from here, the VPN is down"
+    )
+    apart = alone | {"vpn-2": cut_off("vpn-2")}
+    assert str(verdict(apart, VPN)).startswith("No node has a majority, so the VPN is down")
+    assert [summary(views, VPN).headline for views in (alone, apart)] == ["The VPN may be down", "The VPN is down"]
 
 
 def test_only_a_vpn_whose_machines_are_missing_is_sent_to_the_fallback():

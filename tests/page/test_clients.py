@@ -65,7 +65,7 @@ def test_in_an_outage_no_client_looks_connected(cluster, serve):
     cluster.gone |= {"vpn-2", "vpn-3"}
     cluster.nodes["vpn-1"].leader = None
     state = ask(address, "state")
-    assert (state["headline"], state["clients"]["rows"][0]["state"]) == ("The VPN is down", "waiting")
+    assert (state["headline"], state["clients"]["rows"][0]["state"]) == ("The VPN may be down", "waiting")
     assert (state["severity"], "manual" in state["advice"]) == ("outage", False)
     assert state["advice"].endswith("start or reconnect vpn-2 or vpn-3") and "powered off" in state["last_resort"][0]
 

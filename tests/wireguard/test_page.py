@@ -97,7 +97,7 @@ def test_a_phone_is_added_moved_and_disabled_in_the_browser(net, page, tmp_path)
 
     for name in ("witness", standby):
         net.nodes.kill(name)
-    page.until("$('sentence').textContent === 'The VPN is down.'")
+    page.until("$('sentence').textContent === 'The VPN may be down.'")
     assert "powered off" in page.text("#steps")
     assert page.ask("document.querySelectorAll('main [data-changes]:enabled').length") == 0
     assert page.problems == []

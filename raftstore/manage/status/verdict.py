@@ -256,17 +256,25 @@ def _without_majority(views: Views, config: ClusterConfig | None) -> Problem:
         return Problem(Cause.NOT_BOOTSTRAPPED, sentence, "raftstore bootstrap")
     has_gateways = bool(config and config.wireguard) or any("clients" in status for status in answered.values())
     effect = "the VPN is down and the cluster" if has_gateways else "the cluster"
-    sentence = f"No node has a majority, so {effect} refuses all changes. {_way_to_majority(views)}"
+    cause = "No node has a majority, so"
+    if unseen := unseen_majority(views):
+        cause = f"No node that answers has a majority. Unless {listed(unseen)} are only cut off from here,"
+    sentence = f"{cause} {effect} refuses all changes. {_way_to_majority(views)}"
     fallback = _about_fallback(views) if config and config.wireguard else ""
     return Problem(Cause.NO_MAJORITY, sentence + _about_timeouts(views) + fallback)
 
 
-def _about_fallback(views: Views) -> str:
-    """Point to the recipes for a VPN that has lost most of its machines, or return an empty string."""
+def unseen_majority(views: Views) -> list[str]:
+    """Return the members of which nothing is known here, if they are enough to serve without the others."""
     members = member_ids(views)
     present = {*answers(views), *_linked(views)}
     missing = [name for name in members if name not in present]
-    if len(missing) <= len(members) // 2:
+    return missing if len(missing) > len(members) // 2 else []
+
+
+def _about_fallback(views: Views) -> str:
+    """Point to the recipes for a VPN that has lost most of its machines, or return an empty string."""
+    if not (missing := unseen_majority(views)):
         return ""
     machines = "both" if len(missing) == 2 else "all missing machines"
     return (
