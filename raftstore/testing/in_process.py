@@ -78,6 +78,7 @@ class LocalCluster(_Cluster[Node]):
 
         It tells no other node, so those wait for its lease to expire. It calls no further callback, not even
         `on_release`, and writes no last values or snapshot. Its handles end with NODE_STOPPING, and its calls fail.
+        An async `on_release` that is running is canceled. Its workers live on, and only lose their connection.
 
         Your server shares the test's process, so close its sockets and cancel its tasks yourself. Writes to the log
         that were under way still reach the disk, so this is not a power failure.

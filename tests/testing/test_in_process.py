@@ -22,6 +22,7 @@ from raftstore.config.timings import DISTANT, keys_of
 from raftstore.storage.writer import MARK_AFTER_S
 from raftstore.system.threads import NodeThread
 from raftstore.testing.waiting import until
+from tests.node.handles.rig import Server, both_hosts
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 
@@ -52,6 +53,31 @@ async def test_a_crash_ends_the_handles_without_a_callback(caplog):
         await asyncio.sleep(5)
     assert calls == []
     assert [record.message for record in caplog.records if record.levelno >= logging.WARNING] == []
+
+
+@both_hosts
+async def test_a_crash_does_not_wait_for_a_release(is_worker, caplog):
+    """It cancels that of an embedded host. A worker is another process, which only loses its connection."""
+    may_finish, finished = asyncio.Event(), []
+
+    async def on_release(handle):
+        await may_finish.wait()
+        finished.append(handle.session_id)
+
+    async with local_cluster(1) as nodes:
+        server = Server(nodes["vpn-1"], is_worker=is_worker, on_release=on_release)
+        closed, live = await server.login("alice"), await server.login("bob")
+        closing = asyncio.create_task(closed.close())
+        await asyncio.sleep(0.1)
+        await nodes.crash("vpn-1")
+        may_finish.set()
+        await closing
+        await asyncio.sleep(1)
+        assert await live.wait_ended() == ("CONNECTION_LOST" if is_worker else "NODE_STOPPING")
+        assert finished == (["alice", "bob"] if is_worker else [])
+        if is_worker:
+            await server.host.stop()
+    assert [record.message for record in caplog.records if record.name == "raftstore.node"] == []
 
 
 async def test_the_others_wait_for_the_lease_of_a_crashed_node():

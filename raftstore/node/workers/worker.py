@@ -381,6 +381,9 @@ class RemoteWorker(HandleHolder):
         self.leave()
         self._deadline.watch()
 
+    def fall_silent(self) -> None:
+        self._send = lambda _: None
+
     def lose(self) -> None:
         """Take all sessions from the worker, because its deadline has passed. It may ask for a new one afterwards."""
         self.registry.arrivals.remove_taker(self)
