@@ -15,7 +15,10 @@ LONG_TURN_S = 0.25  # The whole queue then takes twice the three seconds that a 
 
 @scene(rules.PAUSED_WORKER, rules.END_WAITS, rules.ISOLATION, rules.STAYS_ENDED)
 async def paused_worker(script: Script) -> None:
-    """A worker's sessions are reconnected, replaced and ended while it is paused. It wakes at the first answer."""
+    """One paused worker's sessions are reconnected and replaced, and another one's are ended.
+
+    A worker wakes at the first answer, so only that can convict. That is why each of the two rules has its own worker.
+    """
     stage = script.stage
     others = (stage.neighbor, stage.second)
 
@@ -25,16 +28,16 @@ async def paused_worker(script: Script) -> None:
         await old.server.wait_ready()
         await use_stale_handle(client, old)
 
-    async with script.own_worker("n1", "on_release") as victim:
+    async with script.own_worker("n1", "on_release") as left, script.own_worker("n1", "on_release") as ended:
         bystander = await Client.at(script, stage.home)
-        moves = [(await saved_client(script, victim), way, worker) for way in WAYS for worker in others]
-        ends = [(await saved_client(script, victim), worker) for worker in others]
-        await moves[0][0].confirm_live()
-        await script.pause_worker(victim)
+        moves = [(await saved_client(script, left), way, worker) for way in WAYS for worker in others]
+        ends = [(await saved_client(script, ended), worker) for worker in others]
+        await together(moves[0][0].confirm_live(), ends[0][0].confirm_live())
+        await together(script.pause_worker(left), script.pause_worker(ended))
         try:
             await together(*(move(*one) for one in moves), *(client.end(worker) for client, worker in ends))
         finally:
-            await bystander.expect_live(rules.ISOLATION, f"{victim} was paused")
+            await bystander.expect_live(rules.ISOLATION, f"{left} and {ended} were paused")
 
 
 @scene(rules.ISOLATION, rules.SAVED_VALUE)
