@@ -61,6 +61,7 @@ class NoticeCalls:
         self._lock = threading.Lock()
         self._waiting: deque[Callable[[], object]] = deque()  # for a thread
         self._threads = 0
+        self._has_warned = False
 
     def start(self, handle: BaseHandle, notice: Notice) -> None:
         """Call it after the pending callbacks have started, unless the handle has ended by then."""
@@ -78,6 +79,8 @@ class NoticeCalls:
         return _await_in_time(result, handle.session_id, notice) if inspect.isawaitable(result) else None
 
     def _call_on_own_thread(self, handle: BaseHandle, notice: Notice) -> None:
+        if not notice.left_ms:
+            self._warn_if_all_are_busy()
         try:
             rest = self._call(handle, notice)
         except Exception, SystemExit:  # The thread must go on with the other notices.
@@ -85,6 +88,17 @@ class NoticeCalls:
             return
         if rest is not None:
             self._dispatcher.notify(lambda: rest)
+
+    def _warn_if_all_are_busy(self) -> None:
+        with self._lock:
+            if self._has_warned or self._threads < NOTICE_THREADS_MAX:
+                return
+            self._has_warned = True
+        log.warning(
+            "on_notice is too slow for its %d threads, so sessions move before their clients hear of it. Let it only "
+            "send the message, and not wait for an answer.",
+            NOTICE_THREADS_MAX,
+        )
 
     def _submit(self, job: Callable[[], object]) -> None:
         """A thread ends when no job is left, so a stop need not wait for one."""

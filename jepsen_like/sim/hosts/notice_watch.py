@@ -1,6 +1,7 @@
 """Checks the notices of drains against docs/reference/stops.md, at the node that gives them.
 
 - A notice leaves its handle live, and names another node.
+- A handle hears of the same node again before its deadline only if that deadline has become earlier.
 - A drain ends no handle that wants a notice before the deadline of one, and then moves it to the announced node.
 - The notices of a stop end within 20 s.
 
@@ -53,7 +54,10 @@ class NoticeWatch:
         return run(*arguments, **options)
 
     def _give(self, give: Callable[[str, Notice], None], session_id: str, notice: Notice) -> None:
-        handle = self._runtime.registry.index.live[session_id].handle
+        entry = self._runtime.registry.index.live[session_id]
+        handle, heard, now_s = entry.handle, entry.notice, self._process.loop.time()
+        if heard is not None and heard.node_id == notice.node_id and now_s < heard.deadline <= notice.deadline:
+            self._report(f"gave {session_id} another notice that has no news")
         self._given[session_id].append(notice)
         self._world.reached[NOTICES_COMPARED] += 1
         give(session_id, notice)

@@ -2,6 +2,7 @@
 
 from jepsen_like.sim.patching import Defect, attribute, edit
 from raftstore.node.handles.application import HandleApplication
+from raftstore.node.moves.drain import Drain
 from raftstore.node.moves.hand_over import HandOvers
 from raftstore.node.moves.notices import Notices
 
@@ -66,11 +67,21 @@ NOTICE_MUTANTS: dict[str, Defect] = {
     "new-handle-gets-no-notice": Defect(
         "A handle that opens during its session's grace period hears nothing.",
         "notices",
-        edit(Notices._is_outdated, " or self._handles.notice_of(session_id) != notice", ""),
+        edit(Notices._is_outdated, "heard is None or", "heard is not None and"),
     ),
     "notice-sticks-to-a-lost-node": Defect(
         "Clients are not sent elsewhere when the announced node takes no sessions any more.",
         "notices",
         edit(Notices._is_outdated, "notice.node_id not in targets.weights or ", ""),
+    ),
+    "second-giver-extends-the-deadline": Defect(
+        "A worker's stop repeats a drain's notice with a later deadline.",
+        "notices",
+        edit(Notices._give, "min(deadline, heard.deadline)", "deadline"),
+    ),
+    "stop-waits-for-notices-in-vain": Defect(
+        "A stop waits for the deadlines, although it has lost the majority.",
+        "notices",
+        edit(Drain._why_aborted, "self._is_stopping and self._notices.is_used", "False"),
     ),
 }

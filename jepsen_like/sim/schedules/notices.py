@@ -9,15 +9,17 @@ from jepsen_like.sim.hosts.program import Server
 from jepsen_like.sim.plans.plan import HostSettings, Plan
 from jepsen_like.sim.schedules.script import Schedule, ScriptedRun, Usual, quiet_plan
 from jepsen_like.sim.schedules.stops import STOP_MAX_MS, busy_server
+from jepsen_like.sim.workers.program import WorkerProgram
+from raftstore.host.notices import NOTICE_MAX_MS
 
 CLIENTS = 8
 NOTICE_MS = 2_000
 PROMPT_MS = 700  # In a healthy cluster, any step of a drain takes less.
 
 
-def noticing(way: str, workers: int = 0) -> Plan:
+def noticing(way: str, workers: int = 0, notice_ms: int = NOTICE_MS) -> Plan:
     """Return a plan in which each `on_notice` does this, which is one of `NOTICE_WAYS`."""
-    host = HostSettings(workers=workers, release_lock_ms=1, notice_ms=NOTICE_MS, notice_ways=(way,))
+    host = HostSettings(workers=workers, release_lock_ms=1, notice_ms=notice_ms, notice_ways=(way,))
     return replace(quiet_plan(), host=host, keys=CLIENTS, packets_per_s=0.1, has_values=True)
 
 
@@ -110,6 +112,27 @@ def new_handle(run: ScriptedRun) -> None:
     _finish_drain(run, outcomes, server.process)
 
 
+def stopping_worker(run: ScriptedRun) -> None:
+    """A worker stops during a drain, so both give its handles notice."""
+    worker = busy_server(run)
+    assert isinstance(worker, WorkerProgram)
+    outcomes = _begin_drain(run, worker.process)
+    run.wait(PROMPT_MS)
+    worker.stop()
+    _finish_drain(run, outcomes, worker.process)
+
+
+def lost_majority(run: ScriptedRun) -> None:
+    """A node is cut off during the notices of its stop, and so has no reason to wait for their deadline."""
+    process = busy_server(run).process
+    run.world.stop_gracefully(process.machine, drain=True)
+    run.wait(PROMPT_MS)
+    heal = run.cut(process)
+    run.wait(NOTICE_MAX_MS - 2 * PROMPT_MS)
+    _require(run, process.life.is_dead, "the stop still waits for its notices")
+    heal()
+
+
 NOTICE_SCHEDULES: dict[str, Schedule] = {
     "notice-ends-the-handle": Schedule(noticing("obey", workers=2), leaving_clients),
     "notice-counts-as-a-release": Schedule(noticing("obey"), leaving_clients),
@@ -121,4 +144,6 @@ NOTICE_SCHEDULES: dict[str, Schedule] = {
     "drain-ignores-the-announced-node": Schedule(noticing("ignore"), returning_node),
     "new-handle-gets-no-notice": Schedule(noticing("ignore", workers=2), new_handle),
     "notice-sticks-to-a-lost-node": Schedule(noticing("ignore"), lost_node),
+    "second-giver-extends-the-deadline": Schedule(noticing("ignore", workers=2), stopping_worker),
+    "stop-waits-for-notices-in-vain": Schedule(noticing("ignore", notice_ms=NOTICE_MAX_MS), lost_majority),
 }

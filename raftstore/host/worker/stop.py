@@ -25,6 +25,7 @@ log = logging.getLogger("raftstore.worker")
 WORKER_LAST_ANSWER_S = 0.5  # How long a worker that has run out of time waits for the node to read its confirmations.
 
 _POLL_S = 0.1  # how often it checks whether the application's loop is closed
+_CANCELED = "it was canceled; pass release_timeout_ms to limit a stop"
 
 
 async def send_clients_away(link: NodeLink | None) -> None:
@@ -67,15 +68,14 @@ class Stop:
     async def run(self, link: NodeLink | None, timeout_ms: int) -> None:
         """Release what can be released within the timeout, and log the result. All handles have ended afterwards."""
         limit = asyncio.timeout(timeout_ms / 1_000)
-        why = "it was canceled; pass release_timeout_ms to limit a stop"
+        why = _CANCELED
         try:
             try:
                 with suppress(TimeoutError):
                     async with limit, moving_timeout(self._left_s):
                         await self._release_all(link)
             finally:
-                while self._served:
-                    self._held.end_for_stop(self._served.popleft())
+                self._end_the_rest()
             why = "on_release has failed or has not answered"
             if limit.expired():
                 why = f"the releases may take only {timeout_ms / 1_000:g} s; raise release_timeout_ms of its stop"
@@ -83,6 +83,15 @@ class Stop:
                 await self._give_up(link)
         finally:
             self._log_summary(why, link)
+
+    def skip(self, link: NodeLink | None) -> None:
+        """End all handles without waiting for a release, because the stop was canceled before `run`."""
+        self._end_the_rest()
+        self._log_summary(_CANCELED, link)
+
+    def _end_the_rest(self) -> None:
+        while self._served:
+            self._held.end_for_stop(self._served.popleft())
 
     def _left_s(self) -> float:
         """A callback that blocks its thread shows no progress until it returns, so only the limit ends that wait."""

@@ -134,6 +134,7 @@ class Drain(DrainBase):
         self._is_forced = False
         self._waits_for_elections = True  # until one has taken too long
         self._lacks_successor: str | None = None  # why the last drain was aborted, if no fit gateway was left
+        self._why_stop_gave_up: str | None = None  # why a stop has cut the last drain's notices short
         self._notice_pace = NoticePace(runtime)
         self._notices_until_ns: float = inf  # when the last grace period must end
         self._notices = self._new_notices()
@@ -161,7 +162,7 @@ class Drain(DrainBase):
             raise Rejected(Reason.NODE_NOT_LIVE, detail=NO_SUCCESSOR)
         self._is_forced = force
         self._waits_for_elections = True
-        self._lacks_successor = None
+        self._lacks_successor = self._why_stop_gave_up = None
         if why := self._why_no_fit_successor():
             raise _refusal(why)
         self._requests = requests.with_priority()
@@ -234,7 +235,8 @@ class Drain(DrainBase):
 
     @override
     async def outlast_notices(self) -> None:
-        if self._notices.is_used:
+        is_owed = self._notices.is_owed  # A drain that has just begun has not come to its notices yet.
+        if self._notices.is_used or any(is_owed(session_id) for session_id, _ in self._runtime.owned.held()):
             await self._has_ended.wait()
 
     @override
@@ -293,11 +295,17 @@ class Drain(DrainBase):
         return f"{runtime.node_id} is a working gateway, and its clients would go to {targets}, which {problem}"
 
     def _why_aborted(self) -> str | None:
-        """Return why no further session should leave, or None. An aborted drain stays aborted."""
+        """Return why no further session should leave, or None. An aborted drain stays aborted.
+
+        A stop gives up its notices once clients have nowhere to go. The other nodes are then probably stopping too, and
+        the last values need their majority.
+        """
         if not self._is_drained():
             return UNDONE
         self._lacks_successor = self._lacks_successor or self._why_no_fit_successor()
-        return self._lacks_successor
+        if self._is_stopping and self._notices.is_used:
+            self._why_stop_gave_up = self._why_stop_gave_up or self._why_waiting_is_futile()
+        return self._lacks_successor or self._why_stop_gave_up
 
     def _check_not_aborted(self) -> None:
         if why := self._why_aborted():

@@ -155,27 +155,28 @@ class Notices:
             if self._has_left(session_id) or not self.is_owed(session_id) or not targets.weights:
                 self._due.put_nowait(self._waiting.popleft())
             elif self._pace.take(now_s):
-                self._begin(session_id, now_s, left_s, targets)
+                self._give(session_id, now_s + min(self._handles.notice_ms(session_id) / 1_000, left_s), targets)
                 self._running.append(self._waiting.popleft())
             else:
                 break
 
-    def _begin(self, session_id: str, now_s: float, left_s: float, targets: Placement) -> None:
-        """A handle may have a running notice from an undone drain, or from its worker's stop. That one still holds."""
-        earlier = self._handles.notice_of(session_id)
-        if earlier is not None and now_s < earlier.deadline:
-            self._given[session_id] = earlier
-        else:
-            self._give(session_id, now_s + min(self._handles.notice_ms(session_id) / 1_000, left_s), targets)
-
     def _is_outdated(self, session_id: str, notice: Notice, targets: Placement) -> bool:
         if not targets.weights or not self._handles.notice_ms(session_id):
             return False
-        return notice.node_id not in targets.weights or self._handles.notice_of(session_id) != notice
+        heard = self._handles.notice_of(session_id)
+        return notice.node_id not in targets.weights or heard is None or heard.deadline > notice.deadline
 
     def _give(self, session_id: str, deadline: float, targets: Placement) -> None:
+        """A handle may have a running notice from an undone drain, or from its worker's stop.
+
+        That one still holds, unless its node is lost or its deadline is the later one. So two givers soon agree.
+        """
+        heard = self._handles.notice_of(session_id)
+        if heard is not None and asyncio.get_running_loop().time() < heard.deadline:
+            self._given[session_id] = heard
+            deadline = min(deadline, heard.deadline)
         node_id = self.target_of(session_id, targets)
         assert node_id is not None
         notice = self._given[session_id] = Notice(node_id, self._runtime.public_address(node_id), deadline)
-        if notice != self._handles.notice_of(session_id):
+        if notice != heard:
             self._handles.give_notice(session_id, notice)

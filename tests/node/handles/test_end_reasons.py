@@ -157,6 +157,21 @@ async def test_a_roam_shares_the_release_of_a_login_that_has_failed():
         assert (first.reason, first.move, first.is_final) == ("NEW_LOGIN", None, True)
 
 
+@both_hosts
+async def test_a_life_goes_on_with_its_last_value_after_a_login_that_has_failed(is_worker):
+    arrivals = []
+    async with servers(is_worker=is_worker, on_release=Heard().on_release, on_arrival=arrivals.append) as (
+        old,
+        dead,
+        _,
+    ):
+        first = await old.login()
+        await ask_owner(old.node, dead.id, "alice", is_login=True)
+        await until(lambda: arrivals)
+        assert first.is_final and old.host.handles["alice"] is arrivals[0]
+        assert (arrivals[0].value, arrivals[0].session.created_at_ms) == (b"last", first.session.created_at_ms)
+
+
 async def test_a_worker_hears_that_the_release_for_a_login_is_paced():
     async with local_cluster(3, timing=CALM) as nodes, bare(nodes["vpn-1"]) as worker:
         await nodes["vpn-1"].read_table()

@@ -156,6 +156,15 @@ async def test_callbacks_that_block_their_threads_cost_no_last_value(host):
         assert len(called) == notices.NOTICE_THREADS_MAX  # The other handles had ended before their turn.
 
 
+@pytest.mark.parametrize(("callback_s", "warnings"), [(GRACE_S / 10, 0), (GRACE_S * 0.6, 1)])
+async def test_notices_that_expire_while_they_wait_for_a_thread_cause_one_warning(callback_s, warnings, caplog):
+    clients = 4 * notices.NOTICE_THREADS_MAX
+    async with noticing(BlockingSessionHost, clients, on_notice=lambda *_: time.sleep(callback_s)) as site:
+        await site.drain()
+        await until(lambda: not any(thread.name == "raftstore-notices" for thread in threading.enumerate()))
+        assert caplog.text.count("on_notice is too slow") == warnings
+
+
 @pytest.mark.parametrize("host", [BlockingSessionHost, BlockingWorkerHost])
 async def test_an_awaitable_from_a_plain_callback_is_awaited(host):
     told = []
