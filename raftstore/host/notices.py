@@ -21,6 +21,7 @@ from raftstore.host.callback_checks import FAILED
 from raftstore.host.handle import BaseHandle
 from raftstore.host.plain_callbacks import is_async
 from raftstore.protocol import ops
+from raftstore.system.log_fields import about
 from raftstore.system.threads import NoThreadError, start_thread
 
 log = logging.getLogger("raftstore.callbacks")
@@ -84,7 +85,7 @@ class NoticeCalls:
         try:
             rest = self._call(handle, notice)
         except Exception, SystemExit:  # The thread must go on with the other notices.
-            log.exception(FAILED)
+            log.exception(FAILED, extra=about(handle))
             return
         if rest is not None:
             self._dispatcher.notify(lambda: rest)

@@ -7,7 +7,8 @@ import threading
 
 import pytest
 
-from raftstore import Binding, SessionHost, local_cluster
+from raftstore import Binding, BlockingSessionHost, SessionHost, blocking_local_cluster, local_cluster
+from raftstore.host.callback_checks import FAILED
 from raftstore.raft.replication import LOST_ENTRIES
 from raftstore.service.logs import JsonFormatter
 from raftstore.system.log_fields import LOGGERS, about, stop_working_for, work_for
@@ -93,6 +94,17 @@ def test_a_queued_record_is_not_given_to_the_node_that_is_left(caplog):
     writer.join()
     stop_working_for(users[0])
     assert fields_of(caplog, "disk") == {(None, None)}
+
+
+def test_a_failed_blocking_notice_names_its_session(caplog):
+    def on_notice(handle, notice):
+        raise ConnectionResetError
+
+    with blocking_local_cluster(3) as nodes:
+        host = BlockingSessionHost(nodes["vpn-2"], on_notice=on_notice, notice_ms=100)
+        handle = host.login("alice", binding=Binding("t", "udp", "192.0.2.1:1"))
+        nodes["vpn-2"].drain()
+    assert fields_of(caplog, FAILED) == {("vpn-2", handle.session_id)}
 
 
 def test_a_programs_record_factory_may_set_the_same_attributes(caplog):
