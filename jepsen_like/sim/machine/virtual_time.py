@@ -291,6 +291,7 @@ class SimLoop:
                     break
                 except Exception:  # it awaited or raised while it was being closed
                     continue
+        handed_over += filter(inspect.iscoroutine, (task.get_coro() for task in self._tasks))  # begun by a `finally`
         for work in handed_over:  # Python would warn that they were never awaited.
             if inspect.getcoroutinestate(work) == inspect.CORO_CREATED:
                 work.close()
