@@ -3,9 +3,10 @@
 The position of that index is found by binary search, so its age does not matter. Nothing is verified.
 """
 
+import re
 import time
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 from typing import BinaryIO
@@ -24,12 +25,12 @@ class SearchLimitError(Exception):
     """The search has read as much as it may. Older events may exist."""
 
 
-def events_back_from(trail: Trail, session_id: str, index: int) -> Iterator[Line]:
-    """Yield the session's events up to the log entry at `index`, newest first.
+def events_back_from(trail: Trail, session_id: str, index: int, kinds: Collection[str] = ()) -> Iterator[Line]:
+    """Yield the session's events, and all of these `kinds`, up to the log entry at `index`, newest first.
 
     Raises SearchLimitError at either limit, and OSError or FormatError if a file cannot be read.
     """
-    needle = needle_for(session_id)
+    needles = [needle_for(text) for text in (session_id, *kinds)]
     paths = trail.paths
     count = bisect_right(range(len(paths)), index, key=lambda at: _first_index(paths[at:], trail.disk))
     left_bytes = BACKWARD_BYTES_MAX
@@ -38,12 +39,19 @@ def events_back_from(trail: Trail, session_id: str, index: int) -> Iterator[Line
         with open_lines(path, trail.disk) as file:
             layout = read_layout(path, file)
             for block in _blocks_before(file, _end_of_entry(file, layout, index)):
-                lines = block.split(b"\n") if needle in block else []
-                events = (event_in(line + b"\n", layout) for line in reversed(lines) if needle in line)
-                yield from (event for event in events if event and event.get("session_id") == session_id)
+                for line in reversed(_lines_with(needles, block)):
+                    event = event_in(line + b"\n", layout)
+                    if event and (event.get("session_id") == session_id or event.get("event") in kinds):
+                        yield event
                 left_bytes -= len(block)
                 if left_bytes <= 0 or time.monotonic() > until_s:
                     raise SearchLimitError
+
+
+def _lines_with(needles: Sequence[bytes], block: bytes) -> list[bytes]:
+    """Return the lines of a block that contain any of the needles."""
+    present = [re.escape(needle) for needle in needles if needle in block]
+    return list(filter(re.compile(b"|".join(present)).search, block.split(b"\n"))) if present else []
 
 
 def _first_index(paths: Sequence[Path], disk: Source) -> int:

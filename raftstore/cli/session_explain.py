@@ -74,6 +74,7 @@ def _why(move: Move) -> str:
     previous = move.previous_owner or "its previous owner"
     if event["op"] == "take":
         why = f"its client reconnected at {event['owner']}"
+        why += f" after {previous} began to drain" if move.follows_drain else ""
         why += "" if move.reason == "TRANSFER" else f", and {previous} had no lease"
     else:
         template = _WHY.get(move.reason, "{previous} handed it over ({reason})")

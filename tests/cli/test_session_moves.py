@@ -12,6 +12,7 @@ from raftstore.client import Client, Forbidden
 from raftstore.manage.audit import moves
 from raftstore.members.cluster_map import HOLD_VARIABLE
 from raftstore.ownership.records import ATTACHED
+from raftstore.protocol import ops
 from tests.cli.audit_rig import EVENING_MS, compress, event, write
 from tests.support.fake_cluster import cli
 
@@ -59,6 +60,30 @@ async def test_each_move_has_its_nodes_and_its_cause(level, monkeypatch):
     assert "its client reconnected at vpn-2, and vpn-1 had no lease" in text
 
 
+async def test_a_client_that_followed_a_notice_has_the_drain_as_its_cause():
+    async with local_cluster(3) as nodes:
+        notices = asyncio.Queue()
+        hosts = {
+            name: SessionHost(node, on_notice=lambda _, notice: notices.put_nowait(notice))
+            for name, node in nodes.items()
+        }
+        first = await hosts["vpn-1"].login("alice", binding=BINDING)
+        drain = asyncio.create_task(nodes["vpn-1"].drain())
+        announced = (await notices.get()).node_id
+        await first.save(b"1")
+        await hosts[announced].reconnect(await hosts[announced].get("alice"), binding=BINDING, counter=1)
+        await drain
+        await nodes["vpn-1"].undrain()
+        for counter, name in enumerate(["vpn-1", "vpn-2"], 2):
+            await hosts[name].reconnect(await hosts[name].get("alice"), binding=BINDING, counter=counter)
+        found = json.loads(await explained(nodes, "-o", "json"))
+    assert [move["why"] for move in found["moves"]] == [
+        f"its client reconnected at {announced} after vpn-1 began to drain",
+        "its client reconnected at vpn-1",
+        "its client reconnected at vpn-2",
+    ]
+
+
 def history(owners, saves=0):
     """Alice is at each of these nodes in turn, and saves there. The log index of each event is its version."""
     events = []
@@ -91,6 +116,26 @@ def test_only_the_last_moves_are_shown(explain, directory, is_compressed):
     found = explain()
     assert ["".join(way[:2]) for way in ways(found)] == ["de", "ef", "fg", "gh", "hi"]
     assert (found["moves_lacking"], found["owned_since_ms"]) == (None, EVENING_MS + 17 * 60_000)
+
+
+@pytest.mark.parametrize(
+    ("notes", "is_named"),
+    [
+        ([("NodeDraining", "a")], True),
+        ([("NodeDraining", "c")], False),
+        ([("NodeDraining", "a"), ("NodeUndrained", "c")], True),
+        ([("NodeDraining", "a"), ("NodeUndrained", "a")], False),
+        ([("NodeDraining", "a"), ("NodeJoined", "a")], False),
+        ([("NodeJoined", "a"), ("NodeDraining", "a")], True),
+    ],
+)
+def test_only_a_standing_drain_of_the_previous_owner_is_named(explain, directory, notes, is_named):
+    [roam] = history("ab", saves=14)[15]
+    roam |= {"op": ops.take.number, "reason": "TRANSFER"}
+    of_nodes = [event(16, kind, None, None, 0, 0, node=node) for kind, node in notes]
+    write(directory, history=[*history("a", saves=14), of_nodes, [roam]])
+    [move] = explain()["moves"]
+    assert move["why"] == "its client reconnected at b" + " after a began to drain" * is_named
 
 
 def test_no_move_is_guessed_across_a_gap(explain, directory):

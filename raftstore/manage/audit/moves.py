@@ -3,12 +3,15 @@
 The node's state says at which log index the session got its owner. The search goes back from that entry, first through
 the events in the node's memory, because the files lag behind, and then through its files. Each transition raises the
 session's version by one, so the search notices a missing event, and stops there instead of guessing.
+
+A client that follows a drain's notice moves as in any roam, so only the events of its node tell of the drain.
 """
 
 import asyncio
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
+from operator import itemgetter
 from typing import NamedTuple
 
 from raftstore.audit.backwards import SearchLimitError, events_back_from
@@ -24,12 +27,15 @@ from raftstore.ownership.previous_owner import previous_owner_in
 MOVES_SHOWN_MAX = 5  # `session explain` shows this many moves. `audit tail --session` has all of them.
 NEWEST_EVENTS_MAX = 1_024  # `session explain` reads this many events from memory, because the files lag behind.
 
+_DRAIN_EVENTS = ("NodeDraining", "NodeUndrained", "NodeJoined")  # The first begins a drain, and the others end it.
+
 
 class Move(NamedTuple):
     """One change of a session's owner."""
 
     event: Line
     before: Line | None  # the session's previous transition, if the search has found it
+    follows_drain: bool = False  # whether the search has found that the previous owner was draining
 
     @property
     def previous_owner(self) -> str | None:
@@ -58,10 +64,11 @@ class Moves:
 def last_moves(cluster: Cluster, node_id: str, session_id: str, since_index: int) -> Moves:
     """Return the moves up to the one at `since_index`. Whatever keeps the search from finding them is in the result."""
     transitions: list[Line] = []  # newest first: those that set an owner, each followed by the one before it
+    drains: list[Line] = []
     lacking: str | None = f"The audit trail of {node_id} lacks those events. Try another node with --node."
     try:
         with closing(_events(cluster.at(node_id), session_id, since_index)) as events:
-            if _collect(_unbroken(events, since_index), transitions):
+            if _collect(_unbroken(_set_aside(events, drains), since_index), transitions):
                 lacking = None
     except SearchLimitError:
         lacking = "The search has reached its limit. `raftstore audit tail --session` reads the whole trail."
@@ -71,8 +78,23 @@ def last_moves(cluster: Cluster, node_id: str, session_id: str, since_index: int
         lacking = f"The audit trail of {node_id} cannot be read: {problem_in_words(problem).rstrip('.')}."
     if not transitions:
         return Moves(lacking=f"Its moves are unknown. {lacking}")
-    moves = _moves_in(transitions)[:MOVES_SHOWN_MAX]
+    moves = [_with_drain(move, drains) for move in _moves_in(transitions)[:MOVES_SHOWN_MAX]]
     return Moves(moves[::-1], transitions[0]["wall_ms"], lacking and f"Earlier moves are unknown. {lacking}")
+
+
+def _set_aside(events: Iterable[Line], drains: list[Line]) -> Iterator[Line]:
+    """Yield the session's events, and add those that begin or end a drain to `drains`."""
+    for event in events:
+        if event["event"] in _DRAIN_EVENTS:
+            drains.append(event)
+        else:
+            yield event
+
+
+def _with_drain(move: Move, drains: list[Line]) -> Move:
+    earlier = (one for one in drains if one["node"] == move.previous_owner and one["number"] < move.event["number"])
+    last = max(earlier, key=itemgetter("number"), default=None)
+    return move._replace(follows_drain=last is not None and last["event"] == "NodeDraining")
 
 
 def _collect(transitions: Iterable[Line], kept: list[Line]) -> bool:
@@ -119,13 +141,14 @@ def _unbroken(events: Iterable[Line], since_index: int) -> Iterator[Line]:
 
 
 def _events(node: Cluster, session_id: str, index: int) -> Generator[Line]:
-    """Yield the session's events up to that index, newest first. The files are opened only if they are needed."""
-    newest = reversed(asyncio.run(_newest_events(node)))
-    yield from (event for event in newest if event.get("session_id") == session_id and event["index"] <= index)
+    """Yield the events of the session and of drains up to that index, newest first. Files are opened only if needed."""
+    for event in reversed(asyncio.run(_newest_events(node))):
+        if event["index"] <= index and (event.get("session_id") == session_id or event["event"] in _DRAIN_EVENTS):
+            yield event
     with open_trails(node, through_api=True) as trails:
         if not trails.found:
             raise ProcedureError(" ".join(trails.absent.values()))
-        yield from events_back_from(trails.found[0], session_id, index)
+        yield from events_back_from(trails.found[0], session_id, index, _DRAIN_EVENTS)
 
 
 async def _newest_events(node: Cluster) -> list[Line]:
