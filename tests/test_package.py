@@ -40,6 +40,13 @@ def test_example_lists_and_prints_every_file():
         assert CliRunner().invoke(main, ["example", name]).stdout_bytes == source.read_bytes()
 
 
+def test_example_prints_every_file_without_its_folder():
+    for line in CliRunner().invoke(main, ["example"]).stdout.splitlines():
+        name = line.split()[0]
+        short, full = (CliRunner().invoke(main, ["example", one]) for one in (Path(name).name, name))
+        assert short.stdout == full.stdout != ""
+
+
 @pytest.mark.parametrize("name", ["alerts", "__init__.py", "../codec.py"])
 def test_example_lists_the_available_names_for_an_unknown_one(name):
     result = CliRunner().invoke(main, ["example", name])
