@@ -35,6 +35,16 @@ async def test_a_worker_is_ready_only_between_its_first_deadline_and_its_stop(tm
         assert not host.is_ready
 
 
+async def test_a_worker_that_starts_before_its_node_logs_both_states(tmp_path, caplog):
+    caplog.set_level("INFO", "raftstore.worker")
+    path = tmp_path / "api.sock"
+    host = WorkerHost(path)
+    await host.start(wait_ms=None)
+    await until(lambda: f"keeps trying: cannot reach the node at {path}" in caplog.text)
+    async with LocalNode(config_in(tmp_path), "vpn-1", insecure=True), host:
+        assert f"this worker is connected to {path}" in caplog.text
+
+
 @both_hosts
 async def test_a_drain_takes_only_its_node_out(is_worker):
     async with servers(is_worker=is_worker) as (first, *others):
