@@ -93,7 +93,7 @@ def undrain(target: Target) -> None:
     if target.node_id is None:
         raise click.UsageError("Specify the node to undrain with --node ID.")
     done = asyncio.run(undrain_node(target, target.node_id, progress=print_progress))
-    show(target.output, done, f"{target.node_id} is not draining")
+    show(target.output, done, f"{target.node_id} is no longer draining")
 
 
 @click.command()

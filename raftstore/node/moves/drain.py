@@ -201,7 +201,7 @@ class Drain(DrainBase):
         problems = failed + skipped + losses.as_sentence()
         level = logging.WARNING if problems else logging.INFO
         moved = counted(progress["moved"], "session")
-        left = f", after {counted(progress['left'], 'client')} had left unforced" if progress["left"] else ""
+        left = f", after {counted(progress['left'], 'client')} had left voluntarily" if progress["left"] else ""
         log.log(level, "%s has moved %s to other nodes%s%s", self._runtime.node_id, moved, left, problems)
 
     async def undo(self, requests: Requests) -> None:
