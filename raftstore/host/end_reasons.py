@@ -74,7 +74,7 @@ END_REASONS: dict[str, EndReason] = {reason.value: reason for reason in EndReaso
 
 
 class MoveCause(_Word):
-    """Who wants a session at another node."""
+    """Who wants a session at another node: its client (ROAM), a drain (DRAIN), or a call of `migrate` (MIGRATION)."""
 
     ROAM = "ROAM"  #: Its client has arrived there, and that node has asked for the session.
     DRAIN = "DRAIN"  #: This node is being drained, by an operator or by `stop(drain=True)`.

@@ -151,6 +151,9 @@ class SessionHandle(BaseHandle):
     on the same node. Check it before each packet, and drop the connection once it is not: a handle never becomes live
     again. To react without waiting for the next packet, use `wait_ended`.
 
+    `session_id`, `epoch` and `binding` say whom it serves, and `session.owner` names this node. Once it has ended,
+    `reason` says why, `move` says where the session is to go, and `is_final` says whether its life is to end.
+
     Use `async with handle:` to close it automatically.
     """
 

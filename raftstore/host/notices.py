@@ -37,7 +37,10 @@ NOTICE_MS = ops.Number("notice_ms", 0, NOTICE_MAX_MS)
 
 @dataclass(frozen=True, slots=True)
 class Notice:
-    """Tells `on_notice` where to send a client, and until when. The handle is still live."""
+    """Tells `on_notice` where to send a client, and until when. The handle is still live.
+
+    `public_address` is `HOST:PORT`, or None if that node has none. `deadline` is a value of `time.monotonic()`.
+    """
 
     node_id: str  #: The node at which the client should reconnect.
     public_address: str | None  #: The address at which clients reach that node, or None if the cluster map has none.
