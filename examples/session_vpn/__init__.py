@@ -7,7 +7,10 @@
 
 | file | job |
 |---|---|
-| `server.py` | One node. **All the raftstore code is here.** |
+| `server.py` | One node: logins, reconnects and the callbacks of its host. **Begin here.** |
+| `tunnel.py` | The packets of one handle, a drain's notice, and a client's new address. |
+| `relay.py` | Holds packets during a move, and passes them to the next owner. |
+| `values.py`, `ledger.py`, `logs.py` | What a session's value holds, its final byte count, and the log's fields. |
 | `worker.py` | The same server as a worker alongside `raftstore run`. `with-workers` starts a node with two. |
 | `client.py` | Logs in, and keeps its session when its node or its own address changes. |
 | `protocol.py`, `channel.py` | The messages, and the traffic keys and counters of one binding. |

@@ -16,6 +16,7 @@ import raftstore
 from .arp import Arp
 from .client import POOL_IS_FULL, Client
 from .keys import NODES_FILE, NodeKeys, User, read_node_keys, read_user, write_keys
+from .ledger import LEDGER_FILE, Ledger, bytes_by_user
 from .probe import answer_the_check
 from .protocol import parse_address
 from .tun import GATEWAY, Tun
@@ -24,6 +25,11 @@ ECHO_EVERY_S = 1.0
 FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 
 tun_option = click.option("--tun", metavar="NAME", help="Pass IP packets through a new TUN device. Needs root.")
+ledger_option = click.option(
+    "--ledger",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help=f"Book the bytes of each session that ends in this file. [default: {LEDGER_FILE} beside KEYS_FILE]",
+)
 
 
 @click.group()
@@ -66,23 +72,33 @@ def keys(directory: Path, users: Sequence[str]) -> None:
 @click.argument("keys_file", type=FILE)
 @tun_option
 @click.option("--inner", metavar="DEVICE", help="With --tun, answer ARP for this node's clients on that device.")
-def node(config: Path, node_id: str, keys_file: Path, tun: str | None, inner: str | None) -> None:
+@ledger_option
+def node(config: Path, node_id: str, keys_file: Path, tun: str | None, inner: str | None, ledger: Path | None) -> None:
     """Run one node at its public_address in CONFIG. Without --tun it echoes each packet. SIGTERM drains it."""
+    from .logs import log_to_stderr
+
     if inner is not None and tun is None:
         raise click.UsageError("--inner needs --tun")
-    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s: %(message)s")
+    log_to_stderr(node_id)
     embedded = raftstore.Node(raftstore.ClusterConfig.load(config), node_id)
-    asyncio.run(run_node(embedded, read_node_keys(keys_file), tun, inner))
+    asyncio.run(run_node(embedded, read_node_keys(keys_file), open_ledger(ledger, keys_file), tun, inner))
 
 
-async def run_node(node: raftstore.Node, keys: NodeKeys, tun_name: str | None, inner: str | None) -> None:
+def open_ledger(path: Path | None, keys_file: Path) -> Ledger:
+    return Ledger(path or keys_file.with_name(LEDGER_FILE))
+
+
+async def run_node(
+    node: raftstore.Node, keys: NodeKeys, ledger: Ledger, tun_name: str | None, inner: str | None
+) -> None:
     from .server import Server, public_address
 
     address = public_address(node.config, node.node_id)
     tun = None if tun_name is None else Tun(tun_name)
     if tun is not None:
         tun.add_address(str(GATEWAY.ip))
-    server = Server(partial(raftstore.SessionHost, node), address, keys, tun, None if inner is None else Arp(inner))
+    arp = None if inner is None else Arp(inner)
+    server = Server(partial(raftstore.SessionHost, node), address, keys, ledger, tun, arp)
     await server.listen()
     await node.start(wait_ms=None)  # A new cluster waits for its bootstrap, however long that takes.
     failure = asyncio.create_task(node.wait_failed())
@@ -90,7 +106,7 @@ async def run_node(node: raftstore.Node, keys: NodeKeys, tun_name: str | None, i
         asyncio.get_running_loop().add_signal_handler(number, failure.cancel)
     await asyncio.wait([failure])
     await node.stop(drain=failure.cancelled())
-    server.close()
+    await server.finish()
     if not failure.cancelled():
         raise click.ClickException(failure.result())
 
@@ -99,12 +115,23 @@ async def run_node(node: raftstore.Node, keys: NodeKeys, tun_name: str | None, i
 @click.argument("config", type=FILE)
 @click.argument("node_id")
 @click.argument("keys_file", type=FILE)
-def worker(config: Path, node_id: str, keys_file: Path) -> None:
+@ledger_option
+def worker(config: Path, node_id: str, keys_file: Path, ledger: Path | None) -> None:
     """Run one of several workers alongside `raftstore run`. It echoes each packet. SIGTERM hands off its clients."""
+    from .logs import log_to_stderr
     from .worker import run_worker
 
-    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s, worker %(process)d: %(message)s")
-    asyncio.run(run_worker(raftstore.ClusterConfig.load(config), node_id, read_node_keys(keys_file)))
+    log_to_stderr(node_id, "%(name)s, worker %(process)d")
+    cluster = raftstore.ClusterConfig.load(config)
+    asyncio.run(run_worker(cluster, node_id, read_node_keys(keys_file), open_ledger(ledger, keys_file)))
+
+
+@commands.command()
+@click.argument("ledgers", type=FILE, nargs=-1, required=True)
+def usage(ledgers: Sequence[Path]) -> None:
+    """Print the bytes of each user's ended sessions, from the LEDGERS of all nodes."""
+    for user, passed_bytes in sorted(bytes_by_user(ledgers).items()):
+        click.echo(f"{user} {passed_bytes}")
 
 
 @commands.command()

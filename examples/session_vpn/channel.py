@@ -35,28 +35,46 @@ class ReplayWindow:
         self._seen |= 1 << age
 
 
-class Channel:
-    """One end of a binding."""
+class Sender:
+    """Encrypts with one key, which no other sender may have."""
 
-    def __init__(self, session_id: str, session_key: bytes, bound: Bound, *, is_client: bool) -> None:
-        to_node = ChaCha20Poly1305(derive(session_key, "to the node", encode(bound)))
-        to_client = ChaCha20Poly1305(derive(session_key, "to the client", encode(bound)))
-        self.bound = bound
-        self._session_id = session_id
-        self._sending, self._receiving = (to_node, to_client) if is_client else (to_client, to_node)
+    def __init__(self, tunnel_id: str, key: bytes) -> None:
+        self._tunnel_id = tunnel_id
+        self._cipher = ChaCha20Poly1305(key)
         self._sent = 0
+
+    def encrypt(self, packet: bytes, kind: type[Data] = Data) -> Data:
+        """The kind is authenticated too, so nobody can turn a packet into a control message, or reverse it."""
+        self._sent += 1
+        ciphertext = self._cipher.encrypt(self._sent.to_bytes(NONCE_BYTES), packet, kind.__name__.encode())
+        return kind(self._tunnel_id, self._sent, ciphertext)
+
+
+class Receiver:
+    """Decrypts each packet of one sender once."""
+
+    def __init__(self, key: bytes) -> None:
+        self._cipher = ChaCha20Poly1305(key)
         self._window = ReplayWindow()
 
-    def encrypt(self, packet: bytes) -> Data:
-        self._sent += 1
-        ciphertext = self._sending.encrypt(self._sent.to_bytes(NONCE_BYTES), packet, None)
-        return Data(self._session_id, self._sent, ciphertext)
-
     def decrypt(self, data: Data) -> bytes:
-        """Return the packet. Raises BadPacket if it is forged, replayed, or from another channel."""
+        """Return the packet. Raises BadPacket if it is forged, replayed, or from another sender."""
+        kind = type(data).__name__.encode()
         try:
-            packet = self._receiving.decrypt(data.counter.to_bytes(NONCE_BYTES), data.ciphertext, None)
+            packet = self._cipher.decrypt(data.counter.to_bytes(NONCE_BYTES), data.ciphertext, kind)
         except InvalidTag, OverflowError:
             raise BadPacket("it was not encrypted for this channel") from None
         self._window.accept(data.counter)  # only now, so that a forged counter cannot move the window
         return packet
+
+
+class Channel:
+    """One end of a binding."""
+
+    def __init__(self, session_id: str, session_key: bytes, bound: Bound, *, is_client: bool) -> None:
+        to_node = derive(session_key, "to the node", encode(bound))
+        to_client = derive(session_key, "to the client", encode(bound))
+        sending, receiving = (to_node, to_client) if is_client else (to_client, to_node)
+        self.bound = bound
+        self.encrypt = Sender(session_id, sending).encrypt
+        self.decrypt = Receiver(receiving).decrypt

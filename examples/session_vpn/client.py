@@ -1,4 +1,8 @@
-"""The client of the VPN. It is unaware of raftstore: it logs in once, and reconnects when its node is silent."""
+"""The client of the VPN. It is unaware of raftstore.
+
+It logs in once, and reconnects when its node is silent or sends it away. It keeps sending to that node until the next
+one has answered, because the nodes relay those packets.
+"""
 
 import asyncio
 import itertools
@@ -18,11 +22,16 @@ from .protocol import (
     BadPacket,
     Bound,
     Challenge,
+    Control,
     Data,
+    Goodbye,
     Hello,
     Login,
     Message,
+    PathChallenge,
+    PathResponse,
     Reconnect,
+    Redirect,
     Refused,
     Request,
     Welcome,
@@ -31,6 +40,7 @@ from .protocol import (
     encode,
     parse_address,
     prove,
+    send_or_drop,
     sign,
     verify,
 )
@@ -39,6 +49,7 @@ KEEPALIVE_S = 0.1  # short for the demo's sake
 SILENCE_S = 0.5  # A client that hears nothing for this long tries the next node.
 SILENCE_MAX_S = 4.0  # It backs off, so that a slow cluster can finish one request before the next comes.
 BACKOFF = 1.5
+REDIRECT_EVERY_S = 1.0  # A node repeats its `Redirect`, and one reconnect should finish before the next begins.
 ENDED = ("SESSION_TERMINATED", "SESSION_EXPIRED", "SESSION_NOT_FOUND")
 POOL_IS_FULL = "SESSION_EXISTS"
 
@@ -75,6 +86,8 @@ class Client(asyncio.DatagramProtocol):
         self._asked = ""  # the node that was asked last
         self._timeout_s = SILENCE_S
         self._ask_at_s = 0.0
+        self._redirect_at_s = 0.0  # when it may follow the next one
+        self._goodbye = ""  # the reason that this binding's node has given
 
     async def run(self) -> str:
         """Keep the session until it ends, and return the reason."""
@@ -139,8 +152,8 @@ class Client(asyncio.DatagramProtocol):
         self.transmit(self._request, self._asked)
 
     def transmit(self, message: Message, node: str) -> None:
-        if self._udp is not None and not self._udp.get_write_buffer_size():
-            self._udp.sendto(encode(message), parse_address(node))
+        if self._udp is not None:
+            send_or_drop(self._udp, message, parse_address(node))
 
     # --- messages from nodes ------------------------------------------------------------------------------------------
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -149,6 +162,8 @@ class Client(asyncio.DatagramProtocol):
     def datagram_received(self, datagram: bytes, remote: Address) -> None:
         try:
             match decode(datagram):
+                case Control() as control:
+                    self.on_control(control)
                 case Data() as data:
                     self.on_data(data)
                 case Challenge() as challenge:
@@ -159,6 +174,8 @@ class Client(asyncio.DatagramProtocol):
                     self.on_bound(bound)
                 case Refused() as refused:
                     self.on_refused(refused)
+                case Goodbye() as goodbye:
+                    self.on_goodbye(goodbye)
         except BadPacket as problem:
             log.debug("dropped a datagram, because %s", problem)
 
@@ -169,6 +186,23 @@ class Client(asyncio.DatagramProtocol):
             self._note_heard()
             if packet:
                 self._deliver(packet)
+
+    def on_control(self, control: Control) -> None:
+        if self.channel is None:
+            return
+        match decode(self.channel.decrypt(control)):
+            case PathChallenge(nonce):
+                self.transmit(self.channel.encrypt(encode(PathResponse(nonce)), Control), self.channel.bound.tunnel)
+            case Redirect(go_to) if time.monotonic() >= self._redirect_at_s:
+                self._redirect_at_s = time.monotonic() + REDIRECT_EVERY_S
+                self.ask(go_to)
+
+    def on_goodbye(self, goodbye: Goodbye) -> None:
+        """Only remember the reason. The node falls silent, and the next reconnect shows if the session has ended."""
+        if self.channel is None or goodbye.bound_mac != self.channel.bound.mac:
+            raise BadPacket("it ends another binding")
+        verify(goodbye, self._session_key)
+        self._goodbye = goodbye.reason
 
     def on_challenge(self, challenge: Challenge) -> None:
         self._accept_answer(challenge)
@@ -201,6 +235,8 @@ class Client(asyncio.DatagramProtocol):
             raise BadPacket("it is a replay")  # A new channel would reuse its counters under the same keys.
         self.channel = Channel(self.session_id, self._session_key, bound, is_client=True)
         self._asked = bound.node
+        self._redirect_at_s = 0.0
+        self._goodbye = ""
         self._request = None
         self._note_heard()
         log.info("%s serves %s, epoch %d", bound.node, self.session_id, bound.epoch)
@@ -208,7 +244,7 @@ class Client(asyncio.DatagramProtocol):
     def on_refused(self, refused: Refused) -> None:
         self._accept_answer(refused)
         if refused.reason in (ENDED if self._session_key else (POOL_IS_FULL,)):
-            self.end = refused.reason
+            self.end = self._goodbye or refused.reason
         elif refused.go_to and refused.go_to != self._asked:
             self.ask(refused.go_to)
         else:

@@ -8,7 +8,7 @@ from contextlib import suppress
 from .channel import Channel
 from .client import Client
 from .keys import User
-from .protocol import Bound, Data, Refused
+from .protocol import Bound, Control, Data, Refused
 
 ATTACH_WAIT_S = 2.5
 PING_WAIT_S = 0.15
@@ -66,7 +66,11 @@ class Probe(Client):
         if not self.is_asking:
             self._settled.set()
 
+    def on_control(self, control: Control) -> None:
+        """Follow no redirect, because the check decides where this client goes."""
+
     def on_data(self, data: Data) -> None:
+        """A packet that a node has relayed comes back under its next owner's keys, so it does not count."""
         if self._pinged is not None and self._pinged.decrypt(data) == self._ping:
             self._answered.set()
 

@@ -9,15 +9,22 @@
     Data             <->   Data
 
 A client that already has a session answers the `Challenge` with `Reconnect`, and gets `Bound` or `Refused`. A node that
-has taken a session over sends `Bound` without a request.
+has taken a session over sends `Bound` without a request. While a binding lasts, and at its end:
 
-`Data` is encrypted with a traffic key, `Bound` is signed with the session key, and all other messages are signed with
-the user's key. Each response identifies its request, so it cannot be replayed for another.
+                      <-   Redirect        This node is being drained, so reconnect at that one.
+                      <-   PathChallenge   Your packets come from a new address, so answer from there.
+    PathResponse      ->
+                      <-   Goodbye         why the session is about to end
+
+`Data` is encrypted with a traffic key, and so is `Control`, which carries the first three of these. `Bound` and
+`Goodbye` are signed with the session key, and requests and their responses with the user's key. Each response
+identifies its request, so it cannot be replayed for another. `relay.py` explains the messages between nodes.
 
 There is no forward secrecy. The sealed session key stays in Raft logs and backups after the session has ended, and
 those files together with the sealing key decrypt recorded traffic.
 """
 
+import asyncio
 from dataclasses import astuple, dataclass, field, fields, replace
 from ipaddress import IPv4Address
 from secrets import compare_digest
@@ -104,14 +111,71 @@ class Refused(Signed):
 
 
 @dataclass(frozen=True)
+class Goodbye(Signed):
+    """The handle has ended, so this is no `Control`. It proves nothing: the login or the kick may still fail."""
+
+    bound_mac: bytes
+    reason: str
+
+
+@dataclass(frozen=True)
 class Data:
-    session_id: str
+    tunnel_id: str  # the id of the session, or between nodes that of the link
     counter: int
     ciphertext: bytes  # An empty plaintext is a keepalive, which the node answers.
 
 
-Message = Signed | Data
-KINDS = {kind.__name__: kind for kind in (Hello, Challenge, Login, Welcome, Reconnect, Bound, Refused, Data)}
+class Control(Data):
+    """Its plaintext is a message, which is thus protected against replay like a packet."""
+
+
+@dataclass(frozen=True)
+class Redirect:
+    go_to: str  # the public address of a node
+
+
+@dataclass(frozen=True)
+class PathChallenge:
+    nonce: bytes
+
+
+@dataclass(frozen=True)
+class PathResponse:
+    nonce: bytes
+
+
+@dataclass(frozen=True)
+class Fetch(Signed):
+    """A session's next owner asks the previous one for its packets."""
+
+    ticket_id: bytes
+    link_id: str
+    address: str  # where to send them. It is signed, unlike the source of a datagram.
+
+
+class Relayed(Data):
+    """A packet that a session's previous owner passes to the next one. The subclass is its direction."""
+
+
+class Upstream(Relayed):
+    """From the client."""
+
+
+class Downstream(Relayed):
+    """To the client."""
+
+
+Message = Signed | Data | Redirect | PathChallenge | PathResponse
+HANDSHAKE = (Hello, Challenge, Login, Welcome, Reconnect, Bound, Refused)
+TUNNEL = (Data, Control, Redirect, PathChallenge, PathResponse, Goodbye)
+RELAY = (Fetch, Upstream, Downstream)
+KINDS = {kind.__name__: kind for kind in (*HANDSHAKE, *TUNNEL, *RELAY)}
+
+
+def send_or_drop(udp: asyncio.DatagramTransport, message: Message, remote: Address) -> None:
+    """Drop the datagram if the socket is full, so that no queue grows."""
+    if not udp.get_write_buffer_size():
+        udp.sendto(encode(message), remote)
 
 
 def encode(message: Message) -> bytes:

@@ -12,7 +12,8 @@ from functools import partial
 from raftstore import ClusterConfig, WorkerHost
 
 from .keys import NodeKeys
-from .protocol import Address, Data, Message, encode, parse_address
+from .ledger import Ledger
+from .protocol import Address, Data, Goodbye, Message, parse_address, send_or_drop
 from .server import Server, public_address
 
 
@@ -32,21 +33,18 @@ class WorkerServer(Server):
 
     def _send(self, message: Message, remote: Address) -> None:
         """A client's NAT lets in only what comes from an address that the client has sent to."""
-        if not isinstance(message, Data):
-            super()._send(message, remote)
-        elif not self._own_udp.get_write_buffer_size():
-            self._own_udp.sendto(encode(message), remote)
+        send_or_drop(self._own_udp if isinstance(message, Data | Goodbye) else self._udp, message, remote)
 
 
-async def run_worker(config: ClusterConfig, node_id: str, keys: NodeKeys) -> None:
+async def run_worker(config: ClusterConfig, node_id: str, keys: NodeKeys, ledger: Ledger) -> None:
     """Serve until SIGTERM. The host connects whenever the node is running, so a worker outlives a node restart."""
     socket = str(config.node(node_id).api)
-    server = WorkerServer(partial(WorkerHost, socket), public_address(config, node_id), keys)
+    server = WorkerServer(partial(WorkerHost, socket), public_address(config, node_id), keys, ledger)
     await server.listen()
     stopping = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stopping.set)
     await stopping.wait()
     assert isinstance(server.host, WorkerHost)
-    await server.host.stop()
-    server.close()
+    await server.host.stop()  # The other workers get its sessions. If its node stopped next, it would pass drain=True.
+    await server.finish()

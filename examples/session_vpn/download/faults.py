@@ -11,7 +11,7 @@ from .network import USER, TunVpn
 from .transfer import Transfer
 from .wiretap import RunFailed, Wiretap
 
-STEP_BYTES = 100_000  # After each fault this much must arrive over a new binding.
+STEP_BYTES = 100_000  # After each fault this much must arrive.
 STEP_WAIT_S = 60.0  # TCP doubles its timeout during a silence, so it can resume long after the tunnel does.
 POLL_S = 0.05
 
@@ -71,14 +71,12 @@ class Run:
         """Yield the owner of a healthy cluster. Afterwards wait until the download continues, and print its silence."""
         await self._vpn.wait_ready(*self._vpn.node_ids)
         self._wiretap.catch_up()
-        owner, bindings = self._turns.owner, self._turns.bindings
+        owner = self._turns.owner
         fault = fault.format(owner)
         self._transfer.reset_silence()
         yield owner
-        await self._wait(
-            lambda: self._turns.owner != owner if moves else self._turns.bindings > bindings,
-            f"{fault}, and she is bound again",
-        )
+        if moves:
+            await self._wait(lambda: self._turns.owner != owner, f"{fault}, and she is bound again")
         await self._wait_for_bytes(f"{fault}, and the download continues")
         silence_ms = self._transfer.silence_s * 1_000
         print(f"{fault + '.':34} {self._turns.owner} continues after a silence of {silence_ms:,.0f} ms.", flush=True)

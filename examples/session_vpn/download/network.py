@@ -33,18 +33,18 @@ CHECKOUT = Path(__file__).parents[3]
 class TunVpn(LocalProcesses):
     """Runs the commands `node` and `client` on the hosts of `net`."""
 
-    def __init__(self, net: GatewayNetwork) -> None:
+    def __init__(self, net: GatewayNetwork, timing: Mapping[str, int] = TIMING) -> None:
         self.net = net
-        self._hosts = dict(zip(NUMBERS, net.gateways, strict=True))
-        self._public = {node_id: f"{OUTER}.{number}:{PORT}" for node_id, number in NUMBERS.items()}
+        self.hosts = dict(zip(NUMBERS, net.gateways, strict=True))
+        self.public = {node_id: f"{OUTER}.{number}:{PORT}" for node_id, number in NUMBERS.items()}
         for host in net.gateways:
             host.inside(lambda: Path("/proc/sys/net/ipv4/ip_forward").write_text("1"))
         net.inside.ip(f"route add {GATEWAY.network} dev inner")  # It names no node, so the host asks with ARP.
         tables = {
-            node_id: {"peer": f"{INNER}.{number}:{PEER_PORT}", "public_address": self._public[node_id]}
+            node_id: {"peer": f"{INNER}.{number}:{PEER_PORT}", "public_address": self.public[node_id]}
             for node_id, number in NUMBERS.items()
         }
-        super().__init__(tables, takeover="auto", timing=TIMING)
+        super().__init__(tables, takeover="auto", timing=timing)
         write_keys(self.directory, [USER])
 
     def program(self) -> list[str]:
@@ -53,10 +53,10 @@ class TunVpn(LocalProcesses):
     def start(self, *node_ids: str, config: Path | None = None, env: Mapping[str, str] | None = None) -> None:
         for node_id in node_ids:
             files = [str(config or self.directory / CONFIG_NAME), node_id, str(self.directory / NODES_FILE)]
-            self._run(node_id, self._hosts[node_id], ["node", *files, "--inner", "inner"], env or {})
+            self._run(node_id, self.hosts[node_id], ["node", *files, "--inner", "inner"], env or {})
 
     def start_client(self) -> None:
-        self._run(USER, self.net.near, ["client", str(self.directory / f"{USER}.user"), *self._public.values()], {})
+        self._run(USER, self.net.near, ["client", str(self.directory / f"{USER}.user"), *self.public.values()], {})
 
     def _run(self, name: str, host: Namespace, words: list[str], env: Mapping[str, str]) -> None:
         path = os.pathsep.join([python_environment()["PYTHONPATH"], str(CHECKOUT)])  # A host starts in the root.
@@ -78,5 +78,5 @@ class TunVpn(LocalProcesses):
 
     def _change_blackholes(self, verb: str, node_id: str) -> None:
         for other in NUMBERS.keys() - {node_id}:
-            self._hosts[node_id].ip(f"route {verb} blackhole {INNER}.{NUMBERS[other]}")
-            self._hosts[other].ip(f"route {verb} blackhole {INNER}.{NUMBERS[node_id]}")
+            self.hosts[node_id].ip(f"route {verb} blackhole {INNER}.{NUMBERS[other]}")
+            self.hosts[other].ip(f"route {verb} blackhole {INNER}.{NUMBERS[node_id]}")

@@ -37,7 +37,6 @@ class Turns:
 
     def __init__(self) -> None:
         self.owner = ""
-        self.bindings = 0
         self.forwarded: Counter[str] = Counter()
         self.late_packets = 0  # those that a pause has excused
         self._epoch = 0
@@ -47,7 +46,6 @@ class Turns:
         if epoch >= self._epoch:
             self.owner = node_id
             self._epoch = epoch
-            self.bindings += 1
 
     def note_pause(self, node_id: str) -> None:
         self._paused.add(node_id)

@@ -5,12 +5,15 @@ import contextlib
 import os
 import subprocess
 import sys
+import tempfile
 from functools import partial
+from pathlib import Path
 from unittest.mock import Mock
 
 from examples.session_vpn.arp import Arp
 from examples.session_vpn.client import Client
 from examples.session_vpn.keys import NodeKeys, User
+from examples.session_vpn.ledger import Ledger
 from examples.session_vpn.protocol import HELLO_NONCE_BYTES, Challenge, Hello, decode, sign
 from examples.session_vpn.server import IDLE_S, Server, public_address
 from examples.session_vpn.tun import Tun
@@ -39,11 +42,12 @@ def last(messages, kind):
 class EmbeddedServer(Server):
     """Keeps its node, so that a test can disturb it."""
 
-    def __init__(self, node, idle_s, devices):
+    def __init__(self, node, ledger_path, idle_s, devices):
         self.tun, self.arp = (Mock(Tun), Mock(Arp)) if devices else (None, None)
         address = public_address(node.config, node.node_id)
-        super().__init__(partial(SessionHost, node), address, KEYS, self.tun, self.arp, idle_s)
+        super().__init__(partial(SessionHost, node), address, KEYS, Ledger(ledger_path), self.tun, self.arp, idle_s)
         self.node = node
+        self.ledger_path = ledger_path
 
 
 class WatchedClient(Client):
@@ -118,9 +122,10 @@ async def three_servers(idle_s=IDLE_S, devices=False, **settings):
     """Yield the servers, and a client that has logged in at the first one. `devices` mocks --tun and --inner."""
     ports = zip(default_ids(3), free_ports(3), strict=True)
     tables = {node_id: {"public_address": f"127.0.0.1:{port}"} for node_id, port in ports}
-    async with local_cluster(tables, **settings) as nodes:
-        with contextlib.ExitStack() as stack:
-            servers = [EmbeddedServer(node, idle_s, devices) for node in nodes.values()]
+    with contextlib.ExitStack() as stack:  # A server outlives its node, whose stop releases the handles.
+        async with local_cluster(tables, **settings) as nodes:
+            ledger_path = Path(stack.enter_context(tempfile.TemporaryDirectory()), "ledger")
+            servers = [EmbeddedServer(node, ledger_path, idle_s, devices) for node in nodes.values()]
             for server in servers:
                 await server.listen()
                 stack.callback(server.close)

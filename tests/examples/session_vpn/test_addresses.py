@@ -48,7 +48,7 @@ async def test_a_second_login_takes_over_the_address_of_the_first(at):
         await laptop.arrive_at(servers[at].address)
         assert served(servers) == [laptop.inner_address] == [phone.inner_address]
         phone.ask(servers[2].address)
-        assert await until(lambda: phone.end) == "SESSION_TERMINATED"
+        assert await until(lambda: phone.end) == "NEW_LOGIN"
 
 
 async def test_a_client_that_misses_the_answer_to_its_login_takes_no_second_address():

@@ -20,8 +20,9 @@ FAULTS = (
 IGNORES_ITS_HANDLES = """
 from examples.session_vpn.__main__ import main
 from examples.session_vpn.server import Server
+from examples.session_vpn.tunnel import Tunnel
 
-Server.may_pass = lambda self, tunnel: True
+Tunnel.may_pass = lambda self: True
 Server.drop = lambda self, handle: None
 main()
 """

@@ -71,7 +71,7 @@ async def test_a_second_login_takes_the_inner_address_from_the_first_and_has_a_n
         assert await answers_to(client, servers[0], client.channel.encrypt(b"from 10.9.0.2")) == []
         assert laptop._session_key != client._session_key
         client.ask(servers[2].address)
-        assert await until(lambda: client.end) == "SESSION_TERMINATED"
+        assert await until(lambda: client.end) == "NEW_LOGIN"
         assert await laptop.wait_echo() == servers[1].address
 
 

@@ -71,6 +71,7 @@ async def test_under_the_policy_terminate_a_key_is_worthless_after_a_kill():
         ("client nodes.keys 127.0.0.1:1", "nodes.keys is not a file NAME.user"),
         ("client alice.user vpn-1", "'vpn-1' is not an IPv4 address with a port"),
         ("node cluster.conf vpn-1 alice.user", "alice.user is not the file nodes.keys"),
+        ("usage nodes.keys", "nodes.keys is not a file ledger.jsonl"),
         ("node cluster.conf vpn-9 nodes.keys", "vpn-9"),
         ("node cluster.conf vpn-1 nodes.keys", "vpn-1 needs a line such as public_address"),
         ("worker cluster.conf vpn-1 nodes.keys", "vpn-1 needs a line such as public_address"),

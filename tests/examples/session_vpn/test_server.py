@@ -64,7 +64,7 @@ async def test_a_session_that_arrives_for_a_removed_user_is_detached():
 async def test_the_value_holds_the_key_only_in_sealed_form():
     async with three_servers() as (servers, client):
         session = await servers[2].host.get("alice")
-        assert servers[2]._seal.open(session.value, "alice") == client._session_key + b"alice"
+        assert servers[2]._values.open(session).session_key == client._session_key
         assert client._session_key not in session.value
 
 

@@ -10,14 +10,16 @@ from collections import defaultdict
 from examples.session_vpn import __main__ as commands
 from examples.session_vpn import server, worker
 from examples.session_vpn.protocol import BadPacket
+from examples.session_vpn.tunnel import Tunnel
 from raftstore import Rejected
 
 
 class NeverAsks(server.Server):
     """Serves every session that it has ever bound."""
 
-    def may_pass(self, tunnel):
-        return True
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        Tunnel.may_pass = lambda tunnel: True
 
     def drop(self, handle):
         """It keeps the tunnel."""
@@ -36,9 +38,9 @@ class AsksOnlyOwns(server.Server):
         if tunnel := self.tunnels.get(handle.session_id):
             self.connections[handle.session_id].append(tunnel)
 
-    def _from_client(self, data):
-        for tunnel in self.connections[data.session_id]:
-            if self.node.owns(data.session_id):
+    def _from_client(self, data, remote):
+        for tunnel in self.connections[data.tunnel_id]:
+            if self.node.owns(data.tunnel_id):
                 with contextlib.suppress(BadPacket):
                     self._send(tunnel.channel.encrypt(tunnel.channel.decrypt(data)), tunnel.remote)
 
@@ -73,8 +75,9 @@ class NeverTakesUp(server.Server):
 class TrustsOnRelease(worker.WorkerServer):
     """A worker that forgets a tunnel when its handle has ended, but does not check the handle for each packet."""
 
-    def may_pass(self, tunnel):
-        return True
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        Tunnel.may_pass = lambda tunnel: tunnel in self.tunnels.values()
 
 
 if __name__ == "__main__":
