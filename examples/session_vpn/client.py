@@ -118,6 +118,7 @@ class Client(asyncio.DatagramProtocol):
     def close(self) -> None:
         if self._udp is not None:
             self._udp.close()
+            self._udp = None
 
     @property
     def node(self) -> str:

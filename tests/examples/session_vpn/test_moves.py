@@ -44,6 +44,8 @@ async def test_a_kicked_client_learns_why():
     async with three_servers() as (servers, client):
         await servers[1].host.end("alice", reason="UNPAID")
         assert await client.run() == "UNPAID"
+        await asyncio.sleep(0.1)
+        client.send(b"after the end")  # Its command may have one more packet, which must not raise.
 
 
 async def test_the_goodbye_of_an_earlier_binding_is_ignored():
