@@ -291,7 +291,8 @@ class SimLoop:
                     break
                 except Exception:  # it awaited or raised while it was being closed
                     continue
-        handed_over += filter(inspect.iscoroutine, (task.get_coro() for task in self._tasks))  # begun by a `finally`
+        begun_meanwhile = [task.get_coro() for task in self._tasks]  # by a `finally`
+        handed_over += [work for work in begun_meanwhile if inspect.iscoroutine(work)]
         for work in handed_over:  # Python would warn that they were never awaited.
             if inspect.getcoroutinestate(work) == inspect.CORO_CREATED:
                 work.close()
