@@ -97,6 +97,7 @@ func Connect(path string) (*Worker, error) {
 		conn.Close()
 		return nil, err
 	}
+	w.Call("about", Fields{}) // This is not an old Python worker. A node of 0.11.0 refuses that, which does no harm.
 	go w.renew()
 	return w, nil
 }

@@ -10,7 +10,6 @@ the majority has lost gets a short grace period, and every other node gets the f
 import asyncio
 import functools
 import os
-import re
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterable
 from contextlib import asynccontextmanager, suppress
@@ -43,7 +42,7 @@ from raftstore.members import ClusterMap
 from raftstore.status import Status
 from raftstore.system.shell import quoted
 from raftstore.system.text_files import expanded
-from raftstore.version import OLDEST_SUPPORTED
+from raftstore.version import OLDEST_SUPPORTED, is_older
 
 if TYPE_CHECKING:
     from raftstore.manage.credentials import Credentials
@@ -85,11 +84,7 @@ class _Flaws(NamedTuple):
 
 def _is_too_old(status: Status) -> bool:
     """Return whether the node's release is no longer supported, so that its status may lack keys."""
-    return _numbers_of(status.get("release", "")) < _numbers_of(OLDEST_SUPPORTED)
-
-
-def _numbers_of(release: str) -> list[int]:
-    return [int(number) for number in re.findall(r"\d+", release)]
+    return is_older(status.get("release", ""), OLDEST_SUPPORTED)
 
 
 def _least_flawed(statuses: dict[str, Status], avoid: str | None) -> str:

@@ -20,7 +20,7 @@ from raftstore.ownership.records import is_lost, may_act_ms
 from raftstore.ownership.ungated import Hold, may_serve
 from raftstore.protocol.ops import SESSION_ID
 from raftstore.raft.pysyncobj_adapter import CANDIDATE, LEADER
-from raftstore.status import Explanation, LeaseStatus, Outcome, OutcomeKind, PeerStatus, Role, Status
+from raftstore.status import Explanation, LeaseStatus, Outcome, OutcomeKind, PeerStatus, Role, Status, WorkerRelease
 from raftstore.system.wording import counted
 from raftstore.transport.revocations import Revocations, shown_names
 from raftstore.types import OpId, Reason
@@ -28,6 +28,8 @@ from raftstore.version import __version__
 
 if TYPE_CHECKING:
     from raftstore.node.runtime import Runtime
+
+WORKER_PIDS_SHOWN = 4  # The status names this many processes of each release, and only counts the other workers.
 
 EXPLANATIONS: dict[Reason, str] = {
     Reason.OWNERSHIP_CONFLICT: "another node owns it; reattach there, or fail over here when its lease has expired",
@@ -109,6 +111,7 @@ def node_status(runtime: Runtime, why_not_serving: str | None, group_problem: st
         "sessions_owned": len(core.owned),
         "sessions_unserved": _count_unserved(runtime),
         "workers_connected": runtime.registry.workers_connected,
+        "worker_releases": _worker_releases(runtime),
         "worker_group_problem": group_problem,
         "sessions_total": len(machine.sessions),
         "sessions_ended": machine.tally.ended,
@@ -199,6 +202,16 @@ def _count_unserved(runtime: Runtime) -> int:
     leaving = (living(runtime, session_id, runtime.node_id) for session_id in runtime.owned.giving_up())
     bound_but_leaving = sum(record is not None and record.state == ATTACHED for record in leaving)
     return runtime.machine.tally.attached.get(runtime.node_id, 0) - len(runtime.owned) - bound_but_leaving
+
+
+def _worker_releases(runtime: Runtime) -> list[WorkerRelease]:
+    rows: dict[str | None, WorkerRelease] = {}
+    for release, pid in runtime.registry.worker_releases.values():
+        row = rows.setdefault(release, {"release": release, "count": 0, "pids": []})
+        row["count"] += 1
+        if pid and pid not in row["pids"] and len(row["pids"]) < WORKER_PIDS_SHOWN:
+            row["pids"].append(pid)
+    return list(rows.values())
 
 
 def _peers(runtime: Runtime) -> list[PeerStatus]:

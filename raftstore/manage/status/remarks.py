@@ -25,6 +25,7 @@ from raftstore.manage.status.verdict import (
     not_rejoined,
     verdict,
 )
+from raftstore.manage.status.workers import about_older_workers
 from raftstore.manage.views import (
     NOT_IN_FILE,
     TimedOut,
@@ -178,6 +179,7 @@ def _remarks_on_node(name: str, status: Status) -> Iterator[str]:
         yield f"{name} keeps session {kept['session_id']}, because its program did not release it: {kept['problem']}"
     if is_current(status):
         yield from _about_refused_sessions(name, status)
+    yield from about_older_workers(name, status)
     drain = status["drain"]
     if drain and "empty_in_ms" in drain:  # The sessions of a sticky node cannot move.
         empty_in = format_duration(drain["empty_in_ms"])

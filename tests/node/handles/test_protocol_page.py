@@ -48,7 +48,7 @@ async def test_the_page_lists_the_keys_of_each_response():
 
     alice = {"session_id": "alice"}
     async with opened("Node") as node, bare(node) as worker:
-        for op in ("one_by_one", "ping", "deadline", "drain"):
+        for op in ("about", "one_by_one", "ping", "deadline", "drain"):
             await ask(op)
         await ask("notices", notice_ms=1)
         await ask("blocked", is_blocked=False)
