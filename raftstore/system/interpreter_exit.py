@@ -69,6 +69,9 @@ def _hook_in() -> None:
 def _run_handlers_early() -> None:
     """Run the `atexit` handlers, which Python then forgets. A program that has stopped everything is left alone."""
     if os.getpid() in _armed.copy().values() and _are_other_threads_done():
+        # Python marks the main thread as ended before the handlers, which may wait for a thread that watches it.
+        with suppress(AttributeError):
+            threading.main_thread()._os_thread_handle._set_done()  # type: ignore[attr-defined]
         atexit._run_exitfuncs()
 
 

@@ -131,6 +131,17 @@ async def test_a_thread_goes_on_serving_after_the_main_thread_has_returned(outco
 
 
 @both_hosts
+async def test_a_handler_can_wait_for_a_daemon_that_watches_the_main_thread(outcome_of):
+    program = """
+        start()
+        watcher = threading.Thread(target=threading.main_thread().join, daemon=True)
+        watcher.start()
+        atexit.register(lambda: watcher.join(5) or print(watcher.is_alive()))
+    """
+    assert await outcome_of(program) == (["False"], b"last")
+
+
+@both_hosts
 async def test_the_stop_keeps_its_place_among_the_programs_handlers(outcome_of):
     program = """
         atexit.register(lambda: print("older", handle.is_live))
