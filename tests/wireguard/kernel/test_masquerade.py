@@ -132,6 +132,13 @@ def test_a_gateway_without_nat_changes_only_the_default_group_of_its_device(lone
     assert f" group {after} " in lone.first.sh("ip link show wg0")
 
 
+@pytest.mark.parametrize(("before", "is_reported"), [(7, True), (0, False), (NAT_GROUP, False)])
+def test_a_start_warns_only_if_nat_replaces_the_operators_group(lone, caplog, before, is_reported):
+    lone.first.sh(f"ip link set wg0 group {before}")
+    lone.first.start(masquerade=True)
+    assert (f"replaces the device group {before} of wg0" in caplog.text) == is_reported
+
+
 def test_nft_is_needed_only_for_masquerade(lone, monkeypatch):
     monkeypatch.setattr(masquerade, "which", lambda program: None)
     monkeypatch.setattr(masquerade, "run", None)
