@@ -66,6 +66,7 @@ EXEMPT = {  # patterns for the end of a name, by reason
         *("health_port.*", "audit.retention.*", "audit.gzip_blocks.*", "NOTICE_THREADS_MAX"),
     ),
     "It is the threshold of a warning, which refuses nothing.": ("inodes.*", "audit.growth.*", "LOSSES_NAMED_MAX"),
+    "It only shortens a report.": ("WORKER_PIDS_SHOWN",),
     "It limits a tool that reads files, and not the node.": (
         *("audit.verify.*", "audit.search.*", "audit.heads.*", "audit.read.*", "audit.backwards.*"),
         *("audit.lines.LINE_BYTES_MAX", "audit.lines.BRACKETS_MAX", "storage.inspect.*"),
