@@ -170,7 +170,11 @@ class _TimedRelease:
                 raise
         while task.cancelling():
             task.uncancel()
-        log.debug("the program has canceled on_release for session %s, so it runs again", _session_of(self._argument))
+        level = logging.DEBUG if self._dispatcher.has_repeated_release else logging.WARNING
+        self._dispatcher.has_repeated_release = True
+        message = "the program has canceled on_release for session %s, so it runs again, and must be idempotent"
+        session_id = _session_of(self._argument)
+        log.log(level, message, session_id, extra=about(session_id))
         async with moving_timeout(self.left_s):  # The node may stop meanwhile, and nobody would cancel this again.
             return await self._attempt()
 
@@ -272,6 +276,7 @@ class Dispatcher:
         self.last_release_ns = 0  # when a release last made progress
         # For the releases that have done so after more than half of RELEASE_MAX_S: their start, and that moment.
         self.slow_releases: deque[tuple[int, int]] = deque(maxlen=SLOW_RELEASES_KEPT)
+        self.has_repeated_release = False  # Only the first repetition is a warning, because they come in crowds.
         self.on_fenced: list[FencedCallback] = []
         self.on_assigned: list[AssignedCallback] = []
         self.on_node_gone: list[NodeCallback] = []

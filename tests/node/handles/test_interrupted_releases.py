@@ -62,6 +62,20 @@ async def test_a_canceled_release_runs_once_more(is_worker):
 
 
 @both_hosts
+async def test_one_warning_reports_all_repeated_releases(is_worker, caplog):
+    callback, names = Callback(), ("alice", "bob")
+    async with servers(1, is_worker=is_worker, on_release=callback.run, release_veto=False) as (server,):
+        closing = {asyncio.create_task((await server.login(name)).close()) for name in names}
+        await until(lambda: len(callback.calls) == 2)
+        assert cancel_all_others() >= closing
+        for name in names:
+            await has_value(server, b"last", name)
+    assert callback.calls == {"alice": 2, "bob": 2}
+    levels = [record.levelname for record in caplog.records if "must be idempotent" in record.getMessage()]
+    assert levels.count("WARNING") == 1
+
+
+@both_hosts
 @pytest.mark.parametrize("iterations", range(6))
 async def test_no_release_is_lost_at_any_step_before_its_callback(is_worker, iterations):
     """There are more releases than a host starts at once, so some wait for their turn."""
