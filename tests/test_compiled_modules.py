@@ -1,4 +1,20 @@
-"""Rules for the source of modules that can be compiled (docs/internals/speed.md)."""
+"""Rules for the source of modules that can be compiled (docs/internals/speed.md).
+
+The tests check the first two.
+
+- Compiled code gives a name that two `except` clauses of one function use the type of the first. The second clause then
+  raises `TypeError`. Use two names.
+- Compiled code passes an exception through `await` or `yield from` with a deprecated form of `throw`. Each cancellation
+  then warns, and is lost if warnings are errors. Keep coroutines in plain modules.
+- Compiled code checks the declared types of arguments at each call, and accepts `True` as an integer. A function that
+  validates a caller's input declares it as `Any`, as `Requests.make` does. Then both builds behave the same.
+- Compiled code never releases the GIL. Split long work into chunks, and call these from plain code.
+- Compiled code looks up a module constant on every use. Declare it as `Final`.
+- Compiled code unboxes an `int`, and allocates a new object to pass it on. Declare a number that is only passed on as
+  `Any`, or read it from a `Row`.
+- Compiled code does not include what `dataclass` generates, and calls the slow constructor of a `NamedTuple`. Write out
+  a class that is instantiated for each operation, with `__slots__`, or use `tuple.__new__`.
+"""
 
 import ast
 import tomllib

@@ -2,7 +2,6 @@
 
 There are two kinds. `Gateway` serves the clients of the shared table with a data path that a subclass implements.
 `Hook`, in `raftstore/hook/`, serves the clients that arrive at any VPN, by calling a program.
-docs/internals/recipes.md says which one to build on.
 
 Both reach their node only through `raftstore/node/gateway_api.py`, and share these parts:
 
@@ -31,6 +30,33 @@ Both reach their node only through `raftstore/node/gateway_api.py`, and share th
 | `standby.py` | The clients of a warm standby, behind its closed gate. **Explains why their packets cannot pass.** |
 | `user_space.py` | The gate of a data path that checks before each packet. **Explains what it cannot block.** |
 | `modes/` | Which gateways a client's packets reach. A mode can only make requests. |
+
+**Extension points.** This package is independent of any particular VPN, except that the timeouts in `evidence.py` are
+based on WireGuard's timers. It never handles IP addresses. `raftstore/hook/` builds on it, and attaches the gate to a
+VPN's devices.
+
+- **For a VPN whose clients try the next gateway on their own:** a hook program, like `examples/openvpn/hook`. The
+  library does not change.
+- **For a VPN whose clients are known in advance:** a subclass of `Gateway` in a package next to `raftstore/wireguard/`.
+  `examples/gateway.py` is the smallest one. `raftstore/cli/run.py` chooses the class.
+- **For another way for clients to reach the machines:** a subclass of `Mode` with its rules, and one of `SharedSide` in
+  `raftstore/wireguard/modes/sides.py` with what they need of WireGuard.
+- **For another way for the inner network to reach a client, such as a cloud's route in place of proxy ARP:** a class
+  next to `ClientAddresses` in `raftstore/wireguard/kernel/client_addresses.py`. `KernelPath` calls `claim` when a
+  client arrives, and `release` when it leaves.
+- **For a reason to hand all clients over:** `problem()` of your subclass. It must not block, so it returns what a
+  background task has found. `WireguardGateway` has a list instead, `_checks`.
+
+Besides the rules in docs/embed/gateway.md, each of these must follow two more:
+
+- A client's packets must reach the gateway that owns its session. If they do not reach all gateways, a mode has to
+  bring the session to where they arrive.
+- The gate stops packets on this machine, but not a request that is in flight to a cloud. Such a request may take effect
+  after the lease has ended, so the owner has to repeat it, as `Floating` does.
+
+A data path in the library also derives from `DataPath` in `data_path.py`, which declares everything that the engine
+needs from it, such as its faults and its traffic. It gets background loops and the installed clients from `engine_of`.
+`Gateway` itself gets no new member for that, because each name there could collide with users' subclasses.
 """
 
 from raftstore.gateway.api import Gateway

@@ -15,4 +15,21 @@ until the disk has what it promises.
 
 Nothing here uses sockets, files or threads, so tests and the simulator run the same code as a real node. All of it runs
 on the node's event loop, except for methods whose docstrings allow other threads.
+
+A leader that is stopping, or whose disk hangs or is nearly full, transfers leadership. While a leader sends a snapshot,
+it keeps the entries that follow, up to 32 MiB or the size of a snapshot, whichever is more, so that a slow transfer can
+complete.
+
+A dead leader is replaced after the election timeout and two rounds of messages. If a connection is broken in one
+direction, the leader may stay while that follower refuses with `NO_QUORUM`.
+
+These differences from etcd cost only time:
+
+- A candidate that a majority has refused waits for its timeout.
+- Finding where two logs differ takes one round trip for each term, where etcd needs one in all.
+- A leadership transfer cannot be called off, and requesting it again restarts its timeout.
+
+This package relies on two guarantees from the layers below it. Once a peer has reconnected, the transport delivers
+nothing from its previous connection. And a data directory never forgets anything, so `raftstore/storage` refuses one
+with a missing part.
 """
