@@ -2,6 +2,14 @@
 
 `SessionOps` defines each method's arguments, defaults and documentation. A subclass implements `_do`, which gets an
 operation to the ownership machine: a node proposes it to the cluster, and a client sends it to a node.
+
+**A new argument for an operation.** A released operation never changes, so define a new one that has the argument. Only
+an operation that is not released yet gets it as its last field in `raftstore/protocol/ops.py`, with `optional=True`.
+Add it under the same name to the method in this file, with the default None, to `_MEANINGS` in
+`raftstore/node/http/sessions.py`, and to the command in `raftstore/cli/session.py`. It takes effect in
+`raftstore/ownership/transitions.py`, whose functions unpack all fields of their operation, so add it there too. Only
+`migrate` and `attach` take effect elsewhere, because they consist of other operations. `Node._do` starts them. The
+rules of `attach` have their own checker, `jepsen_like/checkers/attach_rules.py`.
 """
 
 from abc import ABC, abstractmethod

@@ -20,4 +20,7 @@ line builds on those above it, and the docstring of each folder leads to its fil
     detection/    the stored run that finds each planted defect
     checks.py     names all checks that watch a running cluster
     commands.py   `jepsen_like sim` and `jepsen_like mutants`
+
+If a checker is listed as "Not checked", more seeds, or another workload or extra, usually give it an occasion.
+`failovers` needs real nodes, and the simulator sets no limit for `availability` or for the time that a refusal takes.
 """

@@ -11,6 +11,11 @@ cluster has another id, so neither can raise a false alarm.
 Stopping grants nothing, so it is safe at any time. A mark keeps the node from starting again, because a later leader
 might send a snapshot, in which the contradiction no longer shows. The node also tells its peers, because `raftstore
 status` can no longer ask it.
+
+**What it cannot see.** The log proves the commit of all but its last four entries, and the audit trail of those up to
+its newest event. A node has no proof, and follows the leader, if the leader has compacted its log beyond those entries
+and sends a snapshot. If the old copies have repeated the node's last term, it may notice only a different state
+(`agreement.py`).
 """
 
 from collections.abc import Callable

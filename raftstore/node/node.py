@@ -805,6 +805,10 @@ class Node(NodeApi, Unique):
 
         By then `owns` already returns False. Use the callback to stop the session's traffic and drop its state.
 
+        The reasons are those of a handle, and two more. LATE_COMMIT stands for a session that was bound after its
+        caller had given up. GIVEN_UP means that a call that detaches or ends the session was canceled, or that it was
+        bound here while it was leaving.
+
         It runs on the loop that started the node. If a task on that loop is waiting for a binding, it gets its result
         first, and the callback reports the loss afterwards. After a stall of the node's event loop, the callback may be
         called twice for one session.

@@ -12,4 +12,7 @@ When a node starts, `wal_reading.py` decides which bytes of the log are valid. `
 node may start on it. `format_check.py` rejects files from other releases. `values.py` has the types that all of these
 share, and `inspect.py` lets operators examine a directory. `last_values.py` keeps what a stop could not save, and
 `converted.py` what a node must know about data that was converted from format 1.
+
+Another thread writes snapshots while the node serves. If a snapshot is cheap, the node writes it early, and also at the
+end of a graceful shutdown, because that shortens a restart.
 """
