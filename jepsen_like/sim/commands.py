@@ -97,7 +97,8 @@ time_limit_option = click.option(
     multiple=True,
     help="Add this extra instead of those that the seed chooses: short event loop stalls, servers on "
     "SessionHost, worker processes, workers under overload, logins with replace=False, calls of end, servers that "
-    "cancel their tasks, cloned machines, a rolling upgrade, or the default limit for a stall. May be repeated.",
+    "cancel their tasks, notices of a drain, calls of rebind, cloned machines, a rolling upgrade, or the default limit "
+    "for a stall. May be repeated.",
 )
 @click.option("--beyond-drift", is_flag=True, help="Let clocks drift beyond the configured bound, to see what breaks.")
 @click.option("--shrink", "shrinks", is_flag=True, help="After a failure, search for a smaller plan that still fails.")
