@@ -9,6 +9,7 @@ import heapq
 import inspect
 from collections.abc import Callable, Coroutine, Iterator
 from contextvars import Context, copy_context
+from traceback import walk_tb
 from typing import Any, cast
 from weakref import WeakSet
 
@@ -289,10 +290,8 @@ class SimLoop:
                 try:
                     coroutine.close()
                     break
-                except Exception:  # it awaited or raised while it was being closed
-                    continue
-        begun_meanwhile = [task.get_coro() for task in self._tasks]  # by a `finally`
-        handed_over += [work for work in begun_meanwhile if inspect.iscoroutine(work)]
+                except Exception as problem:  # it awaited or raised while it was being closed
+                    handed_over += _dropped_by(problem)
         for work in handed_over:  # Python would warn that they were never awaited.
             if inspect.getcoroutinestate(work) == inspect.CORO_CREATED:
                 work.close()
@@ -320,6 +319,14 @@ def _held_by(coroutine: object) -> Iterator[Coroutine[Any, Any, Any]]:
     while inspect.iscoroutine(coroutine):
         yield from filter(inspect.iscoroutine, inspect.getcoroutinelocals(coroutine).values())
         coroutine = coroutine.cr_await
+
+
+def _dropped_by(problem: BaseException | None) -> Iterator[Coroutine[Any, Any, Any]]:
+    """Yield the coroutines in the frames of this error, such as the one for which a task could not be created."""
+    while problem is not None:
+        for frame, _ in walk_tb(problem.__traceback__):
+            yield from filter(inspect.iscoroutine, frame.f_locals.values())
+        problem = problem.__context__
 
 
 def _finish(future: asyncio.Future[Any], result: Any, problem: BaseException | None) -> None:
