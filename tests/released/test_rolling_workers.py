@@ -24,7 +24,7 @@ ORDERLY_ENDS = ("MOVED", "REPLACED", "NODE_STOPPING")  # After a lapse, the next
 ENDED = ("SESSION_TERMINATED", "SESSION_EXPIRED", "SESSION_NOT_FOUND")
 ROAMERS = 2  # threads
 PAUSE_S = 0.03  # This leaves the CPU to the nodes.
-RENEWS_ANY_KIND = {"if renews(self._holder.keep_alive, record) and extends(": "if extends("}
+RENEWS_ANY_KIND = {"if renews(self.holder.keep_alive, record) and extends(": "if extends("}
 
 
 class Worker:
