@@ -89,15 +89,18 @@ def _has_ended(story: SessionHistory, handle: Handle, listing: Event) -> bool:
 
 
 def _is_expiring(story: SessionHistory, handle: Handle, listing: Event) -> bool:
-    """Whether the TTL is over, and only the sweep is still to come. A slow worker learns that late from its node.
+    """Whether the TTL is over, and only the sweep is still to come.
+
+    A slow worker learns that late from its node. An embedded handle stops being live before its node ends it.
 
     Allowed by docs/reference/hosts.md, "How long a session lasts": "Every session ends when its TTL expires."
     """
     before = [one["value"] for one in story.transitions if one["index"] < listing["index"]]
     after = [one["value"] for one in story.transitions if one["index"] > listing["index"]]
-    if handle.ended_at_node is None or not before or not after:
+    ends = [end for end in (handle.ended_at_node, handle.turned_false) if end is not None]
+    if not ends or not before or not after:
         return False
-    has_ended = handle.ended_at_node["time"] <= listing["time"] + CLOCKS_APART_NS
+    has_ended = min(end["time"] for end in ends) <= listing["time"] + CLOCKS_APART_NS
     is_due = before[-1].get("expires_at_ms", inf) <= listing["value"].get("cluster_ms", 0)
     is_swept_next = after[0].get("reason") == "TTL_EXPIRED"
     return bool(has_ended and is_due and is_swept_next)

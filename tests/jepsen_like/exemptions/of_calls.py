@@ -253,6 +253,13 @@ LISTINGS = [
         ],
     ),
     Border(
+        listings._is_expiring,
+        "has_ended and is_due and is_swept_next",
+        quoting="when its TTL expires",
+        inside=while_served(listing(), ended(130, "TTL_EXPIRED"), ended_at_node(500), EXPIRY),
+        outside=[while_served(listing(), ended(131, "TTL_EXPIRED"), ended_at_node(500), EXPIRY)],
+    ),
+    Border(
         listings._has_rotted,
         'is_hit and bool(listing["value"]["is_corrupted"])',
         quoting=CORRUPTED,
