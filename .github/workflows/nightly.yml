@@ -19,7 +19,7 @@ jobs:
       options: --init --privileged # The tests create network namespaces, and boot containers.
     steps:
       - run: apt-get update && apt-get install -y ca-certificates curl git procps
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # The tests run released commits.
           persist-credentials: false
@@ -28,7 +28,7 @@ jobs:
       - run: python3 -m venv /opt/uv && /opt/uv/bin/pip install uv && /opt/uv/bin/uv python install 3.15
       - run: NEWEST_PYTHON=$(/opt/uv/bin/uv python find 3.15) .ci/deep --fresh --without kubernetes --without docker
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: logs
           path: build/checks/*.log

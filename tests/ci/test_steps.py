@@ -4,6 +4,7 @@ import re
 import subprocess
 
 import pytest
+import yaml
 
 from checks import change, deep, machine, release
 from checks.source import is_ignored
@@ -96,3 +97,11 @@ def test_nothing_else_stands_in_for_the_newest_python(program, monkeypatch):
     assert program in machine.newest_python()
     assert f"3.14 or {machine.NEWEST}" in (ROOT / "README.md").read_text()
     assert f"python install {machine.NEWEST}" in (ROOT / ".github/workflows/nightly.yml").read_text()
+
+
+def test_the_jobs_of_the_workflow_share_out_all_steps():
+    workflow = yaml.safe_load((ROOT / ".github/workflows/change.yml").read_text())
+    *named, rest = workflow["jobs"]["run"]["strategy"]["matrix"]["steps"]
+    names = " ".join(named).split()
+    assert rest.split() == [word for name in names for word in ("--without", name)]
+    assert set(names) < {step.name for step in change.STEPS}
