@@ -196,8 +196,10 @@ def test_h6c_no_child_outlives_the_process_and_changes_its_files(stock, tmp_path
     c.tick("A")
     assert c.log("A")[-1][0] < before
 
-    sources = [p.read_text() for p in Path(raftstore.__file__).parent.rglob("*.py")]
-    assert not any(re.search(r"os\.fork\(|(import|from) multiprocessing", text) for text in sources)
+    package = Path(raftstore.__file__).parent
+    may_fork = re.compile(r"os\.fork\(|(import|from) multiprocessing")
+    found = [str(file.relative_to(package)) for file in package.rglob("*.py") if may_fork.search(file.read_text())]
+    assert found == ["testing/virtual_clock/patches.py"]  # It imports multiprocessing only to refuse it in a test.
 
 
 def test_h7_a_damaged_vote_is_never_forgotten_silently(stock, tmp_path):
