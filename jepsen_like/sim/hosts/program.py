@@ -255,8 +255,11 @@ class Server(ABC):
         return self._all[handle]
 
     def _check_shown(self) -> None:
-        """Require that the host shows exactly the handles that the server has just found live."""
-        live = {handle.session_id: handle for handle in self.live_handles()}
+        """Require that the host shows exactly the handles that the server has just found live.
+
+        The checker of histories convicts one that is live after its end, and names that cause.
+        """
+        live = {handle.session_id: handle for handle in self.live_handles() if handle.reason is None}
         if not self.life.is_dead and self.shown_handles != live:
             self._world.violation("handles", f"{self.name} shows {sorted(self.shown_handles)}, and has {sorted(live)}")
 
