@@ -16,7 +16,7 @@ from checks.record import Record
 from checks.runner import main
 from checks.source import Source
 
-TIMEOUT_S = 1800  # for each step; several times what the longest takes on a slow machine
+TIMEOUT_S = 3000  # for each step; over twice what the longest takes on a slow machine
 
 check = partial(common.check, timeout_s=TIMEOUT_S)
 part = partial(common.part, timeout_s=TIMEOUT_S)
