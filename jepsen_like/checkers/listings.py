@@ -12,6 +12,7 @@ Besides the events that `handles.py` and `host_rules.py` explain, the simulator 
                   index `began`. `sessions` has the `state`, the `state_version` and `is_owner_lost` of each one.
                   All servers have just polled their handles. Its node has applied the log up to `cluster_ms`, and its
                   state `is_corrupted` from a fault `rot` until the node gets an empty disk.
+    host_made     its node's estimate of cluster time was `behind_ms` behind the leader's
 
 Each exemption quotes the manual.
 """
@@ -91,7 +92,8 @@ def _has_ended(story: SessionHistory, handle: Handle, listing: Event) -> bool:
 def _is_expiring(story: SessionHistory, handle: Handle, listing: Event) -> bool:
     """Whether the TTL is over, and only the sweep is still to come.
 
-    A slow worker learns that late from its node. An embedded handle stops being live before its node ends it.
+    A slow worker learns that late from its node. An embedded handle stops being live before its node ends it. A node
+    that was behind when it bound the session counts the TTL from that much later.
 
     Allowed by docs/reference/hosts.md, "How long a session lasts": "Every session ends when its TTL expires."
     """
@@ -100,7 +102,8 @@ def _is_expiring(story: SessionHistory, handle: Handle, listing: Event) -> bool:
     ends = [end for end in (handle.ended_at_node, handle.turned_false) if end is not None]
     if not ends or not before or not after:
         return False
-    has_ended = min(end["time"] for end in ends) <= listing["time"] + CLOCKS_APART_NS
+    behind_ms = next((one["value"].get("behind_ms", 0) for one in story.made if one["index"] == handle.made), 0)
+    has_ended = min(end["time"] for end in ends) <= listing["time"] + CLOCKS_APART_NS + behind_ms * 1_000_000
     is_due = before[-1].get("expires_at_ms", inf) <= listing["value"].get("cluster_ms", 0)
     is_swept_next = after[0].get("reason") == "TTL_EXPIRED"
     return bool(has_ended and is_due and is_swept_next)

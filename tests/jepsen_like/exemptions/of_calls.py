@@ -222,6 +222,7 @@ def listing(*, cluster_ms=1_000, is_corrupted=False):
 
 
 while_served = judged_by(listings, birth(expires_at_ms=1_000), handle())
+while_behind = judged_by(listings, birth(expires_at_ms=1_000), handle(behind_ms=300))
 EXPIRY = terminated(5_000, 3, op="sweep", reason="TTL_EXPIRED")
 RENEWAL = transition(15, 2, "Renewed", "renew", expires_at_ms=4_000)
 
@@ -258,6 +259,13 @@ LISTINGS = [
         quoting="when its TTL expires",
         inside=while_served(listing(), ended(130, "TTL_EXPIRED"), ended_at_node(500), EXPIRY),
         outside=[while_served(listing(), ended(131, "TTL_EXPIRED"), ended_at_node(500), EXPIRY)],
+    ),
+    Border(
+        listings._is_expiring,
+        "has_ended and is_due and is_swept_next",
+        quoting="when its TTL expires",
+        inside=while_behind(listing(), ended(430, "TTL_EXPIRED"), EXPIRY),
+        outside=[while_behind(listing(), ended(431, "TTL_EXPIRED"), EXPIRY)],
     ),
     Border(
         listings._has_rotted,
