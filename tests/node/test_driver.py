@@ -160,8 +160,13 @@ async def test_a_crowd_for_one_lock_is_woken_one_by_one(monkeypatch):
     monkeypatch.setattr(SessionLocks, "_try_to_take", lambda *given: tries.append(1) or try_to_take(*given))
     async with servers(1) as (server,):
         await server.login()
-        await asyncio.gather(*(server.host.end("alice", timeout_ms=PATIENCE_MS) for _ in range(40)))
-        assert 40 <= len(tries) <= 3 * 40
+        tries.clear()
+        # Otherwise the first call could end the session before the others arrive, which would then need no lock.
+        with server.node._runtime.session_locks.take_free(["alice"]):
+            ends = asyncio.gather(*(server.host.end("alice", timeout_ms=PATIENCE_MS) for _ in range(40)))
+            await until(lambda: len(tries) == 40)
+        await ends
+        assert 2 * 40 <= len(tries) <= 3 * 40
 
 
 async def test_a_waiter_that_leaves_passes_its_turn_to_the_highest_nonce():
