@@ -31,6 +31,8 @@ def archive(target: Target, directory: Path | None) -> None:
     The default directory is `audit.archive` in cluster.conf, which is also where `audit owner` and `audit verify`
     search. In a container, that is on the data volume. Each node remembers what was archived, and `audit verify` fails
     if that is not there, until you run `audit forget`.
+
+    If you replace a node's disk, rename its archive, because the node starts a new trail.
     """
     nodes = _nodes_here(target)
     if not nodes:  # That is no error, because a new node has none until it has started.

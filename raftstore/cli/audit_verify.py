@@ -38,7 +38,8 @@ def verify(
     directory per node.
 
     The exit status is 1 if anything is damaged, missing or different. It is 6 if no fault was found, but a node could
-    not be reached or compared. Sticky nodes are not compared, because each has its own trail.
+    not be reached or compared. Nodes are compared wherever both have events, and an event counts as missing only if
+    no trail has it. Sticky nodes are not compared, because each has its own trail.
 
     A trail starts late if its node joined late, or if old files were deleted. But without FILES, all that `audit
     archive` has moved must still be in `audit.archive`, unless you have run `audit forget`. NOT VERIFIED means that a

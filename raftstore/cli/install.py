@@ -56,9 +56,12 @@ def bundle(target: Target, names: tuple[str, ...]) -> None:
     A bundle is a single file with everything that `raftstore install` needs for one node, including private keys.
     `init`, `member` and `cert` keep the bundles up to date. Run this command after you edit a file yourself.
 
+    A bundle is a tar archive in base64, so you can keep it in a secret store. The last example lists its files.
+
     \b
       raftstore bundle
       raftstore bundle vpn-2
+      grep -v '^[#-]' vpn-2.bundle | base64 -d | tar tzv
     """
     nodes = [target.config.node(name) for name in names or target.config.node_ids]
     for node in nodes:

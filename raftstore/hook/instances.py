@@ -1,7 +1,8 @@
 """Reads what a hook says about the instances of its VPN, and what a connect script says about a login.
 
-Both name places and credentials in the same words, which "Write a hook" in the manual lists. A *credential* is any text
-by which a VPN can deny a client, such as "name alice". The node only compares credentials, so it keeps their digests.
+Both name places and credentials in the same words, which "Rules of hooks" in the manual lists. A *credential* is any
+text by which a VPN can deny a client, such as "name alice". The node only compares credentials, so it keeps their
+digests.
 """
 
 import hashlib

@@ -165,6 +165,11 @@ def add(
 
     --file is written before the client is added, and stays if the outcome is unknown. Without it, the configuration is
     printed afterwards, also if the outcome is unknown.
+
+    \b
+      raftstore wireguard add alice --file alice.conf
+      raftstore wireguard add north --network 192.168.7.0/24 \\
+          --endpoint north.example.org:51820 --keepalive 25
     """
     if qr and public_key:
         raise click.UsageError("A QR code needs the private key, so use either --qr or --public-key.")
@@ -295,6 +300,8 @@ def list_(target: Target, expired: bool) -> None:
       disabled    No gateway serves it.
       expired     It is disabled, because its expiry date has passed.
       unknown     Its gateway does not answer, or has 1,000 clients that were active more recently.
+
+    Only a client's current gateway knows its last handshake, so after a failover none is shown for an offline client.
 
     EPOCH increases each time the client moves to another gateway. RECEIVED and SENT are counted at the gateway, since
     the client moved there. So are the packets that it has dropped because of `networks` or an access list.

@@ -30,6 +30,7 @@ def rotate_key(target: Target, yes: bool) -> None:
 
     Run it in the directory that `raftstore init` created. If it is interrupted, run it there again. It does not
     generate another key while a running gateway lacks the new one. The old key is kept in a file next to server.key.
+    To go back to it, copy that file to server.key.new, and rotate again.
     """
     rotated = asyncio.run(rotate_wireguard_key(target, confirm=None if yes else _ask, progress=print_progress))
     show(target.output, rotated._asdict(), *_next_steps(gateways_of(target).key, rotated))
