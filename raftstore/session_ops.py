@@ -112,8 +112,9 @@ class SessionOps(ABC):
         With `create`, which suits a client that has just logged in, the node creates it instead. `ttl_ms`, `policy` and
         `value` apply only in that case. A session that ends during the call always gives SESSION_TERMINATED.
 
-        With `expected_epoch` the session must have this epoch at the start of the call, or you get EPOCH_MISMATCH. Such
-        a call never creates a session either.
+        With `expected_epoch` the session must have this epoch at the start of the call, or you get EPOCH_MISMATCH. Send
+        the client `error.session.epoch` then, because a move changes the epoch too. A call with this argument never
+        creates a session.
 
         A `nonce` must be greater than all previous ones, or you get REPLAY_DETECTED. Only the latest request may be
         retried, at the same node and with the same binding. If calls race, the highest nonce wins and the others get
@@ -122,9 +123,9 @@ class SessionOps(ABC):
 
         If the session stays on another node, this raises `Rejected`, whose `owner` names that node and whose
         `retry_after_ms` says when to retry. If the session may still arrive, for example because its owner has not
-        responded, this raises `OutcomeUnknown`. In that case call it again, or `get` the session; `outcome` only knows
-        about an `attach` that took a single operation. If the owner's `on_release` outlasts the timeout, the retry
-        gets the session.
+        responded, this raises `OutcomeUnknown`. So does a call that has bound the session, if its time ends before the
+        node may act for it. In that case call it again, or `get` the session; `outcome` only knows about an `attach`
+        that took a single operation. If the owner's `on_release` outlasts the timeout, the retry gets the session.
         """
         _CREATE.validate(create)
         fields = (session_id, binding, nonce, create, expected_epoch, ttl_ms, policy, value)

@@ -43,6 +43,9 @@ class UserSpaceGate(Gate):
         """Return whether a packet of this session may pass right now: `Node.owns` is true, and the gate is open.
 
         This only reads memory, and is thread-safe. Send the packet immediately, and never cache the result.
+
+        If the process is paused between the check and the send, each forwarding thread still sends that one packet when
+        it resumes. Where that matters, use the kernel's gate, or pass the epoch on as a fencing token.
         """
         return self.node.owns(session_id, epoch) and SystemClock.now_ns() < self.deadline_ns
 

@@ -4,7 +4,7 @@ Callbacks run on the application's event loop, never on the node's. If a callbac
 all other callbacks are still called. They start in the order of the events. An `async def` continues as a task
 (callback_checks.py), and the node waits for it wherever a guarantee depends on it: for `on_fenced` before announcing
 that it has left, for `on_late_commit` before acting for a session, and for `on_release` before giving a session up
-(releases.py).
+(node/serving/releaser.py).
 
 A `BlockingNode` runs its calls on that loop, so its callbacks are forwarded from there to `CallbackThreads`.
 """

@@ -102,7 +102,8 @@ class BaseHandle(Unique):
     def is_live(self) -> bool:
         """Whether you may serve this binding right now. `if handle:` is equivalent. Once false, it stays false.
 
-        Check this before each packet. It only reads memory and never blocks, and you can do it from any thread.
+        Check this before each packet. It only reads memory and never blocks, and you can do it from any thread. Prefer
+        it to `if handle:`, because a `login` without `await` returns a coroutine, which is always true.
         """
         return self.__bool__()
 

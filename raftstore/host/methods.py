@@ -125,8 +125,9 @@ class Host(Unique):
 
         This call, `get` and `reconnect` wait out an election or a dead owner's lease for up to `timeout_ms`, which
         defaults to one lease plus twice `timing.op_timeout_ms`. A node that is cut off from the majority refuses
-        immediately. A call that fails raises `Rejected` or `Unavailable` if it had no effect, and `OutcomeUnknown`
-        otherwise.
+        immediately, but a call waits up to two seconds for a link that is reopened with a new certificate. A call that
+        fails raises `Rejected` or `Unavailable` if it had no effect, and `OutcomeUnknown` otherwise. The login of a new
+        id also raises `OutcomeUnknown` if it began before its node had noticed a partition.
 
         Only the wait for `on_release` comes on top of the timeout. If the node does not answer at all, because it is
         paused or blocked, the call ends half a second after its timeout. If the caller has timed out or was cancelled,
@@ -235,6 +236,10 @@ class Host(Unique):
         address, and the proof is not spent. That may be the client's own earlier request, so let it send one more, and
         get the session again. Only calls with counters at one node take turns instead.
 
+        After an owner's death, racing calls wait for its lease to expire. The newer one then usually wins, because a
+        call that has waited longer starts later, by up to 180 ms. **Over slow links, an older request can still beat a
+        newer one after an owner's death.** It can also do so while many clients reconnect at once.
+
         Only the result of a `get` knows which proofs were spent. With any other `Session`, such as one from a listing
         or one that you have rebuilt from its fields, a counter races from the start of its call, and a token needs an
         unchanged epoch.
@@ -273,8 +278,10 @@ class Host(Unique):
         the session may live on although its handle has heard that.
 
         An error never means that the client is gone, so call again. If `on_release` fails, the owner keeps the session,
-        and this raises Unavailable with NOT_RELEASED. A node that cannot end the session, for example because it is
-        a witness, raises Rejected with another node in `ask_instead`. The timeout is that of `login`.
+        and this raises Unavailable with NOT_RELEASED. A node that cannot end the session, for example because it is a
+        witness, raises Rejected with another node in `ask_instead`. Ask that node, as `raftstore session end` does. Any
+        other OWNERSHIP_CONFLICT means that a gateway without a gate is lost. Stop its VPN, and then order the takeover
+        with `raftstore failover`. A dead sticky node's sessions cannot be ended. The timeout is that of `login`.
         """
         return await self._host.end(*life_of(session_id), plain(reason), plain(timeout_ms))
 

@@ -78,6 +78,16 @@ class BlockingNode(Unique):
     A callback can count only on the context variables that it sets itself, and only until it returns. It may see those
     of a local call that has caused it, but it sees none when another node takes the session. So enter what it needs,
     such as Flask's `app.app_context()`, inside the callback. This holds for every kind of node and host.
+
+    **A node that is still running stops when the interpreter exits,** and so does a `BlockingWorkerHost`:
+
+    - The stop waits until your threads that are not daemons have ended.
+    - The `atexit` handlers that you register after you have created the node run before the stop, and the others after
+      it.
+    - Callbacks can use an executor, unless the stop has to wait for a thread. Then only `asyncio.to_thread` in an
+      `async def` callback works, so call `stop` yourself.
+    - Nothing stops if the program calls `os._exit`, or a signal kills it. That includes SIGTERM, unless your handler
+      for it calls `sys.exit`.
     """
 
     def __init__(
@@ -143,8 +153,8 @@ class BlockingNode(Unique):
 
         Finally, it waits up to five seconds for pending and running callbacks.
 
-        If you do not call this, the node stops when the interpreter exits, except in a forked child. See "When the
-        program exits" in the manual.
+        If you do not call this, the node stops when the interpreter exits, except in a forked child. The docstring of
+        `BlockingNode` has the rules.
         """
         if self._calls.is_running:
             with suppress(Unavailable):  # Another thread has already stopped the node.

@@ -208,6 +208,9 @@ class Node(NodeApi, Unique):
         `release_timeout_ms`, by default 25 s, which does not include the drain. If they take longer, or async callbacks
         hang, the node logs how many it has skipped, and other nodes must wait for its lease to expire.
 
+        The node keeps renewing the sessions that it has released, and no other node takes them over until the stop has
+        finished. If you rely on `on_arrival`, pass `drain`, so that the sessions arrive elsewhere without that delay.
+
         A last value waits out an election, and without a majority it waits on disk for the node's next start. The
         summary in the log counts those values, and any that are or may be lost. See "Stops and drains" in the manual.
         """
@@ -433,6 +436,10 @@ class Node(NodeApi, Unique):
         this process has bound the session, has reported that to its caller, and holds its lease. For None, such as the
         result of your own lookup for a stranger's packet, it returns False.
 
+        When it becomes False unexpectedly, `on_fenced` or `on_release` reports that. It becomes True again only with a
+        new binding or with `on_assigned`. Without `on_release`, it is also False without a callback while a move is
+        undecided.
+
         Your program can be paused between this check and the action that it guards. To be safe even then, pass the
         epoch as a fencing token to any system that receives the node's actions.
         """
@@ -457,8 +464,9 @@ class Node(NodeApi, Unique):
         count `valid_ms` from before it sent its request. The node waits for that time to pass before it moves or ends
         the session, and before it leaves the cluster. `for_ms` is the longest guarantee that you want.
 
-        A handle of this node's host or workers waits for that time too. A session that has a handle gets no promise:
-        `owns` is then False, unless `for_ms` is 0.
+        A handle of this node's host or workers waits for that time too, which can add a second to a call. From the
+        start of that wait until the handle has ended, `owns` is False, unless `for_ms` is 0. Until the handle is
+        released too, no time is promised.
         """
         session_id, epoch, for_ms = all_plain(session_id, epoch, for_ms)
         ops.SESSION_ID.validate(session_id)
@@ -654,7 +662,8 @@ class Node(NodeApi, Unique):
         event as an `AuditEvent`.
 
         One event named "AuditGap" stands for the events that this node lacks, for example because it caught up from a
-        snapshot. It has only the keys `event`, `from`, `to` and `number`. Another node may have those events.
+        snapshot. It has only the keys `event`, `from`, `to` and `number`. Another node may have those events, so
+        continue from your cursor there. If all nodes lack them, continue from the gap's `number`.
         """
         async with aclosing(self._event_batches(after, cluster_id)) as batches:
             async for batch in batches:
@@ -708,7 +717,8 @@ class Node(NodeApi, Unique):
         """Stop accepting new sessions, and move all sessions to the other nodes. Returns how many moved and failed.
 
         A host with `on_notice` hears of it first, and the clients that then go by themselves count as `left`. Raises
-        Rejected (NODE_DRAINING) while another drain is running.
+        Rejected (NODE_DRAINING) while another drain is running. `raftstore drain` waits for that drain instead, and so
+        does `stop(drain=True)` if it gives notices.
 
         A working gateway raises Unavailable (CHANGE_REFUSED) if no other gateway can serve its clients, unless you pass
         `force`. If that situation arises during the drain, the remaining sessions stay, and the drain is undone
@@ -727,8 +737,9 @@ class Node(NodeApi, Unique):
     async def undrain(self) -> None:
         """Undo a drain, so that the node accepts sessions again. Sessions that have moved stay where they are.
 
-        A drain in progress is stopped first, and counts the remaining sessions as failed. A client that has had its
-        notice may still leave. A sticky node resumes renewing its sessions. Raises Unavailable if the node is stopping.
+        A drain in progress is stopped first, and counts the remaining sessions as failed. Notices are not withdrawn, so
+        a client that has had one may still leave, and its deadline still counts for the next drain. A sticky node
+        resumes renewing its sessions. Raises Unavailable if the node is stopping.
         """
         await self._bridge.run(self._opened().drain.undo(self._requests))
 
@@ -739,7 +750,9 @@ class Node(NodeApi, Unique):
         the nodes do this automatically. Raises Rejected with OWNER_STILL_LIVE until the lease of `owner` has expired.
 
         A gateway without a gate is never taken over automatically, because it may keep forwarding after its lease
-        expires. Call this for such a gateway only when you know that its VPN has stopped.
+        expires. Call this for such a gateway only when you know that its VPN has stopped. The call vouches for that
+        whole VPN, so no request about a single session can replace it. Until it has run, `attach`, `failover`, `create`
+        and `end` get OWNERSHIP_CONFLICT, whoever asks.
         """
         owner = checked_type("owner", owner, str)
         return await self._bridge.run(self._opened().takeovers.order(owner, self._requests.asked_by))
@@ -814,7 +827,8 @@ class Node(NodeApi, Unique):
         called twice for one session.
 
         Like every callback, it can be an `async def`, which runs as a task. A stopping node announces that it has left
-        only after these tasks have finished.
+        only after these tasks have finished, and waits 1.5 s for them. After that, the others must wait until its lease
+        has expired. No move waits for this callback, so it can run after the next owner has bound the session.
         """
         self._runtime.dispatcher.on_fenced.append(checked(callback, "on_fenced", "session_id", "epoch", "reason"))
 

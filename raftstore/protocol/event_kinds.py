@@ -24,6 +24,7 @@ FATAL_KINDS: Mapping[str, Severity] = {
     # The node has met a cluster that `recover` or `snapshot restore` created from its own. See "Old nodes come back".
     "CLUSTER_REPLACED": Severity.PAGE,
     # The node has committed entries that its leader lacks, and keeps its log. See "Machines were restored from images".
+    # `status` learns of this stop from the node's peers. Once they have restarted, it shows only an unreachable node.
     "COMMITS_FORGOTTEN": Severity.PAGE,
     # The path now points to a different data directory, as after a late mount. The node exits with status 75, so
     # systemd restarts it on that directory.
@@ -34,7 +35,8 @@ FATAL_KINDS: Mapping[str, Severity] = {
     # `copied`.
     "DIRECTORY_COPIED": Severity.PAGE,
     # The data directory has been missing for two seconds: it was moved, deleted, unmounted or hidden by an empty
-    # volume. Put the data back, or start the node with an empty directory.
+    # volume. Put the data back, or start the node with an empty directory. As for `DIRECTORY_COPIED`, the exit status
+    # is 1, because a restart could find a half-restored copy.
     "DIRECTORY_LOST": Severity.TICKET,
     # This is a bug. The log has its traceback. Keep the log and start the node again. If it fails at the same entry,
     # rebuild the node and keep the old directory.
@@ -44,7 +46,9 @@ FATAL_KINDS: Mapping[str, Severity] = {
     "INVARIANT_VIOLATION": Severity.PAGE,
     # Another process answers at this node's address, so a peer has refused this one. Disable the service on the
     # machine that is the copy. If the message names the file `copied`, the node does not start again while its data
-    # directory contains it.
+    # directory contains it. No such file keeps the process out if it answers at the address in a peer's `cluster.conf`,
+    # and the other one at the address in the cluster map. If the node has moved to the refused machine, run
+    # `member update`. If it has moved away from there, disable that machine's service.
     "NODE_DUPLICATE": Severity.PAGE,
     # Another process has joined under this node's id. Find it, and make sure that only one service manager on one
     # machine starts the node.

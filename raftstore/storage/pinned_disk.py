@@ -15,6 +15,10 @@ own `size` fails. The audit writer asks for that before each write, and then con
 
 Stopping grants nothing, so it is always safe. But a false alarm could stop all nodes at once. Errors other than "no
 such file" are therefore ignored, and a missing directory gets some time to come back.
+
+**What it cannot see.** Until the next check the node still acknowledges writes. The check misses files that are
+overwritten in place, changes to files that the node has finished writing, and a copy that is put back while the node is
+stopped. A restore can also delete the marker `copied`.
 """
 
 import errno

@@ -6,6 +6,9 @@
 | `floating` | the gateway that holds the virtual IP | `floating.py` |
 | `balanced` | the gateway that a router or load balancer chooses | `balanced.py` |
 
+In the last two, the network chooses the gateway, and the session follows. So an operator cannot move a single client
+there, and a drain has to wait for the network.
+
 **No mode can make two gateways serve one client.** A mode only expresses preferences: which gateway should request a
 session, and whether a client that this node owns should be installed yet. All it gets is a `ModeContext`, which gives
 no access to the gate, the data path or the node. Sessions change owners through the ordinary operations. Only

@@ -20,8 +20,8 @@
 | `refusals.py` | Logs replays and conflicts. |
 | `statistics.py` | Times the calls, and counts why handles end. |
 | `release.py` | Calls `on_release` for each handle that has ended, and saves its last value. |
-| `writes.py` | The writes that a handle makes to its session: save, close and logout. |
-| `write_queue.py` | Keeps a handle's writes in order, and merges the saves that wait. |
+| `writes.py` | The writes that a handle makes to its session: save, rebind, close and logout. |
+| `write_queue.py` | Keeps a handle's writes in order, and merges the saves and the rebinds that wait. |
 | `pending_writes.py` | The writes that can still commit. **Explains why a new handle has every acknowledged value.** |
 | `ttl.py`, `session_timers.py` | Renews the TTL, and ends a worker's handle when it expires. |
 | `notes.py` | Bounds what the node remembers about sessions. |

@@ -1,4 +1,8 @@
-"""Opens a handle for a session that has arrived at this node without a call, as after a drain or a takeover."""
+"""Opens a handle for a session that has arrived at this node without a call, as after a drain or a takeover.
+
+No client retries such a binding. So if it is committed late, the node does not detach the session, as it would after a
+login. It binds the session again, and then calls `on_arrival`.
+"""
 
 from typing import TYPE_CHECKING, override
 
