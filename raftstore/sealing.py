@@ -83,7 +83,7 @@ class Seal:
         This does not prove freshness: anything that was ever sealed with this context can be opened.
         """
         if sealed is None:
-            raise _NoValueError("sealed", "must be bytes, not NoneType")
+            raise _NoValueError("sealed", "must be bytes, not NoneType; the session may have no value")
         sealed = _checked("sealed", sealed)
         associated = _encoded("context", context)
         if len(sealed) < self.OVERHEAD_BYTES:

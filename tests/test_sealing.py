@@ -95,7 +95,7 @@ def test_changed_or_truncated_bytes_do_not_open():
         (lambda: Seal(KEY, None), "purpose: must be bytes, not NoneType"),
         (lambda: Seal(KEY).seal("secret", "alice"), "plain: must be bytes, not str"),
         (lambda: Seal(KEY).seal(SECRET, "\udc80"), "context: must be encodable as UTF-8"),
-        (lambda: Seal(KEY).open(None, "alice"), "sealed: must be bytes, not NoneType"),
+        (lambda: Seal(KEY).open(None, "alice"), "sealed: must be bytes, not NoneType; the session may have no value"),
     ],
 )
 def test_a_wrong_argument_is_named_and_not_shown(call, message):

@@ -97,6 +97,7 @@ def test_status_reports_that_the_nodes_are_waiting(cluster: FakeCluster) -> None
     assert result.exit_code == 3
     assert result.stdout.endswith("run this once all of them are running: raftstore bootstrap\n")
     assert "If they had one, do not bootstrap" in result.stdout
+    assert "that does not bootstrap itself" in result.stdout
     assert "No node has a majority" not in result.stdout
 
 

@@ -251,7 +251,7 @@ def _without_majority(views: Views, config: ClusterConfig | None) -> Problem:
     if all(status["role"] == "new" for status in answered.values()):
         sentence = (
             "The nodes belong to no cluster yet. If they had one, do not bootstrap, but mount their data volumes or "
-            "restore a backup. For a new cluster, run this once all of them are running"
+            "restore a backup. For a new cluster that does not bootstrap itself, run this once all of them are running"
         )
         return Problem(Cause.NOT_BOOTSTRAPPED, sentence, "raftstore bootstrap")
     has_gateways = bool(config and config.wireguard) or any("clients" in status for status in answered.values())

@@ -129,7 +129,7 @@ async def test_a_sticky_node_makes_the_id_and_keeps_the_session(is_worker):
 async def test_invalid_arguments_are_named():
     async with local_cluster(1) as nodes:
         host = SessionHost(nodes["vpn-1"])
-        with pytest.raises(InvalidArgument, match="already has a SessionHost"):
+        with pytest.raises(InvalidArgument, match="already has a SessionHost; create only one, with all"):
             SessionHost(nodes["vpn-1"])
         session = (await host.login("alice", binding=address())).session
         calls = {
