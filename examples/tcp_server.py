@@ -5,10 +5,11 @@ Usage: python tcp_server.py CLUSTER_CONF NODE_ID
 A client first sends "login", or "ID SECRET COUNTER" to reconnect. A real server needs
 TLS to protect that secret. These lines tell a client to leave:
 
-    leave DRAIN ADDRESS   Reconnect there soon. Until then, you are still served here.
-    bye MOVED ADDRESS     Your session is moving there.
-    bye DISPLACED         Another connection is taking it, so do not take it back.
-    bye REASON            Reconnect at any server.
+    leave DRAIN ADDRESS     Reconnect there soon. Until then, you are still served here.
+    bye MOVED ADDRESS       Your session is moving there.
+    bye DISPLACED           Another connection is taking it, so do not take it back.
+    bye SESSION_TERMINATED  Log in again. The same goes for SESSION_NOT_FOUND.
+    bye REASON              Back off, and reconnect at any server.
 """
 
 import asyncio
@@ -30,6 +31,7 @@ from raftstore import (
     Node,
     Notice,
     RaftstoreError,
+    Reason,
     SessionHandle,
     SessionHost,
 )
@@ -59,16 +61,16 @@ def why_ended(handle: SessionHandle) -> str:
     return str(handle.reason)
 
 
-def hang_up(handle: SessionHandle, writer: StreamWriter) -> None:
+def hang_up(writer: StreamWriter, reason: str) -> None:
     if not writer.is_closing():
-        writer.write(f"bye {why_ended(handle)}\n".encode())
+        writer.write(f"bye {reason}\n".encode())
         writer.close()
 
 
 def release(handle: SessionHandle) -> bytes | None:
     if handle not in clients:  # Its login or reconnect did not return.
         return None
-    hang_up(handle, clients[handle].writer)
+    hang_up(clients[handle].writer, why_ended(handle))
     return json.dumps(clients[handle].state).encode()
 
 
@@ -90,6 +92,8 @@ async def bind(host: SessionHost, line: bytes, writer: StreamWriter) -> SessionH
         handle = await host.login(binding=binding, value=value)
         writer.write(f"{handle.session_id} {secret}\n".encode())
         return handle
+    if len(words) != 3 or not words[2].isdecimal():
+        raise ValueError('the first line must be "login" or "ID SECRET COUNTER"')
     session_id, secret, counter = words
     session = await host.get(session_id)  # Verify the client with `session.value`.
     stored = json.loads(session.value or b"")["digest"]
@@ -113,8 +117,12 @@ async def serve(host: SessionHost, reader: StreamReader, writer: StreamWriter) -
                 state["lines"] += 1
                 writer.write(b"%d %s" % (state["lines"], line))
                 await asyncio.wait_for(writer.drain(), IDLE_S)
-        hang_up(handle, writer)  # A line may arrive before `release` runs.
-    except (RaftstoreError, OSError, ValueError) as problem:
+        hang_up(writer, why_ended(handle))  # A line may arrive before `release` runs.
+    except RaftstoreError as refusal:
+        print(f"refusing a client: {refusal}", file=sys.stderr)
+        if refusal.reason not in (None, Reason.REPLAY_DETECTED):
+            hang_up(writer, str(refusal.reason))
+    except (OSError, ValueError) as problem:
         print(f"closing a connection: {problem!r}", file=sys.stderr)
     finally:
         writer.close()

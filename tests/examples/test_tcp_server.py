@@ -119,6 +119,27 @@ async def test_a_server_that_is_cut_off_says_so():
         assert await site.first.last_words() == ["bye LEASE_LAPSED"]
 
 
+async def test_a_client_hears_that_its_session_has_ended():
+    async with serving() as site:
+        await site.hosts["vpn-2"].end(site.session_id)
+        assert await site.continue_at(site.addresses["vpn-2"]) == "bye SESSION_TERMINATED"
+
+
+async def test_a_server_that_is_cut_off_tells_a_new_client_why_it_refuses():
+    async with serving() as site:
+        await site.nodes.partition("vpn-1")
+        await site.first.last_words()
+        client = await site.connect(site.addresses["vpn-1"])
+        assert await client.ask("login") == "bye NO_QUORUM"
+
+
+@pytest.mark.parametrize("line", ["hello", "ID SECRET", "ID SECRET one"])
+async def test_the_log_says_what_a_first_line_must_be(line, capsys):
+    async with serving() as site:
+        assert await (await site.connect(site.addresses["vpn-2"])).ask(line) == ""
+    assert "ID SECRET COUNTER" in capsys.readouterr().err
+
+
 async def test_a_pod_gives_notice_on_sigterm(monkeypatch):
     """Its nodes have no public address, because clients come through a Service."""
     monkeypatch.syspath_prepend(Path(tcp_server.__file__).parent)
