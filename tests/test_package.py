@@ -25,7 +25,9 @@ LINKS = {
 }
 EXAMPLES = ROOT / "examples"
 PROGRAMS = {
-    str(path.relative_to(EXAMPLES)): path for path in (EXAMPLES / "tcp_server.py", *EXAMPLES.glob("recipes/*.py"))
+    str(path.relative_to(EXAMPLES)): path
+    for pattern in ("first_steps.py", "tcp_server.py", "web_worker.py", "recipes/*.py")
+    for path in EXAMPLES.glob(pattern)
 }
 
 

@@ -7,7 +7,9 @@ UNIT = "raftstore@.service"
 # The Python examples, and what each is for. A checkout has them in examples/, and the build hook puts them into the
 # wheel, in a folder of that name beside this file.
 PROGRAMS = {
+    "first_steps.py": "A login and a reconnect, on three nodes in one process.",
     "tcp_server.py": "A small, complete server that embeds a node.",
+    "web_worker.py": "A server for uvicorn, whose processes are workers of a node.",
     "recipes/accounting.py": "Records each start and stop of a session exactly once.",
     "recipes/counter_login.py": "A login that has only a counter to prove that it is fresh.",
     "recipes/devices.py": "Limits the number of a user's devices.",
