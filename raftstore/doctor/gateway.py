@@ -57,6 +57,8 @@ def wireguard_jobs(
     programs = ["ip", "wg", "tc", *(["ping"] if settings.health_address else [])]
     programs += ["nft"] if settings.masquerade else []
     yield Job("programs", partial(kernel.check_programs, programs))
+    if "nft" not in programs:
+        yield Job("programs", kernel.check_fallback)
     yield Job("rights", partial(rights.check_capabilities, rights.of_wireguard(settings, has_gate=has_gate)))
     yield Job("rights", partial(rights.check_sysctls, settings))
     yield Job("kernel", kernel.check_wireguard)

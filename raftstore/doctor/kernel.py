@@ -31,6 +31,13 @@ def check_programs(programs: Sequence[str]) -> Iterator[Check]:
         yield Check("programs", Verdict.OK, f"{', '.join(programs)} are installed")
 
 
+def check_fallback() -> Iterator[Check]:
+    """Warn if this machine could not start the file of `wireguard export`, which would only show in an emergency."""
+    if which("nft") is None:
+        detail = "nft is not installed, so this machine could not start a plain server from `wireguard export`"
+        yield Check("programs", Verdict.WARNING, detail, f"Run `apt install {PACKAGES['nft']}`.")
+
+
 def check_wireguard() -> Iterator[Check]:
     """Check that a WireGuard device can be created. Trying would load the module, so this only looks for it."""
     linux = f"Linux {platform.release()}"

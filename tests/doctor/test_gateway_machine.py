@@ -103,6 +103,14 @@ def test_a_missing_program_is_reported_with_its_package(monkeypatch: pytest.Monk
     assert check.verdict is Verdict.PROBLEM and "apt install wireguard-tools" in check.remedy
 
 
+@pytest.mark.parametrize(("masquerade", "verdict"), [(False, Verdict.WARNING), (True, Verdict.PROBLEM)])
+def test_a_gateway_without_nft_is_told_to_install_it(host, config, monkeypatch, masquerade, verdict) -> None:
+    monkeypatch.setattr(kernel, "which", lambda program: None if program == "nft" else programs.which(program))
+    config = replace(config, wireguard=replace(config.wireguard, masquerade=masquerade))
+    check = saying(examined(host, config), "nft is not installed")
+    assert check.verdict is verdict and "apt install nftables" in check.remedy
+
+
 def test_the_devices_of_a_hook_are_checked(host: Namespace, tmp_path: Path) -> None:
     config = write_cluster(tmp_path, {"vpn-2": {"peer": "10.20.0.2:7400", "api": "tcp:10.20.0.2:7500"}})
     [problem] = problems(examined(host, config, gated_devices=["eth0", "tun0"]))
