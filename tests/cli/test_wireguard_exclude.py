@@ -81,6 +81,7 @@ def test_an_exclusion_waits_for_level_6(full_tunnel):
     for words in (("add", "bob", "--allow", ",".join(GUEST)), ("set", "alice", "--exclude", LAN)):
         result = full_tunnel.run("wireguard", *words)
         assert result.exit_code == 1 and "needs protocol level 6" in result.stderr and table(full_tunnel) == before
+        assert "RAFTSTORE_LEVEL_MAX" in result.stderr, "All nodes may be upgraded already."
 
 
 @pytest.mark.parametrize(
