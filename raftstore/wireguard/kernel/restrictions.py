@@ -71,6 +71,7 @@ class Restrictions:
             if self.filter.exists() or self._has_old_table():
                 self._present = {prefix: peer for peer in found for prefix in peer.allowed_ips}
                 self.awaits_adoption = bool(found)
+                self.remove_old_table()
             else:
                 self._loaded = AccessPlan({})
         elif self._loaded is not None and self._loaded.lists:  # The filter may be what was missing.

@@ -238,6 +238,14 @@ def test_a_table_of_the_last_release_stays_until_the_filter_has_its_lists(scene)
     assert scene.reached() == ONLY_WEB
 
 
+def test_the_first_start_after_an_upgrade_removes_the_old_table_without_a_warning(scene, caplog):
+    scene.load_old_table()
+    scene.start()
+    scene.gateway.restore()
+    assert scene.gateway.sh("nft list tables") == ""
+    assert "raftstore_access-wg0" not in caplog.text
+
+
 def test_an_old_table_that_cannot_be_removed_is_reported(scene, monkeypatch):
     def failing(_device):
         raise CommandError("`nft -f -` failed: out of memory")
