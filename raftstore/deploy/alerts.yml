@@ -194,7 +194,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: 'The disk of {{ $labels.instance }} is nearly full'
-          description: 'Free some space. The node refuses operations below disk_free_min_bytes, which is half this threshold. See "The disk is full or failing" under "Troubleshooting" in the manual.'
+          description: 'Free some space. The node refuses new sessions below disk_free_min_bytes, which is half this threshold. See "The disk is full or failing" under "Troubleshooting" in the manual.'
       - alert: RaftstoreDiskTooSlow
         expr: 'raftstore_storage_backlog_bytes > 16 * 1024 * 1024'
         for: 10s

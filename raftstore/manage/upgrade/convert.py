@@ -164,8 +164,8 @@ def _check_shared(disk: Disk, config: ClusterConfig, directories: list[_Director
             raise StorageError(
                 f"{node.data_dir} was converted for the log of {directory.conversion.founder}, but according to "
                 f"these log ends {founder.node_id} has the newest log. Nothing was changed. Put the files in "
-                f"{exchange.KEPT} back on every converted node, as described under Upgrading in the manual, and "
-                "start over."
+                f"{exchange.KEPT} back on every converted node, as described under "
+                '"Roll a conversion back" in the manual, and start over.'
             )
         if old is not None and node.id == founder.node_id:
             directory.replayed = _replay_founder(disk, old)
