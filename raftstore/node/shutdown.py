@@ -27,6 +27,7 @@ from raftstore.node.serving.departures import Act, Cause, Departure, Phase
 from raftstore.node.serving.serving_node import ServingNode
 from raftstore.ownership import ATTACHED
 from raftstore.protocol import ops
+from raftstore.system.backlog import in_slices
 from raftstore.system.wording import counted
 
 log = logging.getLogger("raftstore.node")
@@ -157,7 +158,8 @@ class LastReleases:
         self._begun_ns = runtime.clock.now_ns() - spent_ns
         self.until_ns = self._begun_ns + timeout_ms * 1_000_000
         self._losses_before = copy(runtime.dispatcher.losses)
-        self._gone = 0  # how many sessions have left before their turn
+        self._waiting: list[Departure] = []  # for the next round of releases
+        self._queued = 0  # how many departures it has had, including those that were over before their turn
         self.has_given_up = False  # whether the limit, or a callback that hangs, has left releases undone
         self._has_timed_out = False
 
@@ -191,25 +193,25 @@ class LastReleases:
             self._queue(other.session_id)
         # In-flight bindings may have been committed in the meantime, so repeat until none is left.
         while True:
-            for session_id, _ in runtime.owned.held():
+            async for session_id, _ in in_slices(runtime.owned.held()):
                 self._queue(session_id)
-            if not (unfinished := self._unfinished()):
+            departures, self._waiting = self._waiting, []
+            if not departures:
                 return True
-            await self._release_each(unfinished)
-            if self._unfinished():
-                return False
+            await self._release_each(departures)
+            async for departure in in_slices(departures):
+                if _is_unfinished(departure):
+                    return False
 
     def _queue(self, session_id: str) -> None:
         if self._runtime.departures.find(session_id, Cause.STOP) is None:
-            self._runtime.departures.queue(session_id, Cause.STOP)
-
-    def _unfinished(self) -> list[Departure]:
-        return [one for one in self._runtime.departures if one.cause is Cause.STOP and one.phase is not Phase.STOPPED]
+            self._waiting.append(self._runtime.departures.queue(session_id, Cause.STOP))
+            self._queued += 1
 
     async def _release_each(self, departures: list[Departure]) -> None:
         """Give each worker its own tasks, so that one that hangs holds up no other."""
         by_holder: defaultdict[object, list[Departure]] = defaultdict(list)
-        for departure in sorted(departures, key=attrgetter("session_id")):
+        async for departure in in_slices(sorted(departures, key=attrgetter("session_id"))):
             by_holder[self._runtime.application.handles.holder_of(departure.session_id)].append(departure)
         at_once = scans.SESSIONS_AT_ONCE
         share = max(1, at_once // 4, at_once // len(by_holder))
@@ -234,7 +236,6 @@ class LastReleases:
                 has_hung = took_s >= HUNG_SHARE * dispatch.RELEASE_MAX_S and not is_clusters_fault
                 self.has_given_up |= has_hung
                 return not has_hung
-        self._gone += departure.phase is Phase.OVER
         return True
 
     async def _release_and_save(self, departure: Departure) -> None:
@@ -254,13 +255,13 @@ class LastReleases:
         runtime = self._runtime
         unreleased = set(unreleased_handles)
         if runtime.dispatcher.on_release:
-            unreleased.update(departure.session_id for departure in self._unfinished())
+            unreleased.update(departure.session_id for departure in runtime.departures if _is_unfinished(departure))
         lost = runtime.dispatcher.losses - self._losses_before
         lost.kept += runtime.kept_values.unsaved
         unstarted = lost.unstarted
         skipped = len(unreleased) + unstarted
-        stayed = sum(one.cause is Cause.STOP and one.session_id not in unreleased for one in runtime.departures)
-        released = max(0, self._gone + stayed - unstarted)
+        failed = sum(runtime.departures.find(session_id, Cause.STOP) is not None for session_id in unreleased)
+        released = max(0, self._queued - failed - unstarted)
         took_s = (runtime.clock.now_ns() - self._begun_ns) / _NS_PER_S
         losses = lost.as_sentence()
         if skipped:
@@ -292,3 +293,7 @@ class LastReleases:
             f"the releases may take only {self._timeout_s:g} s; raise release_timeout_ms of Node.stop, or "
             "--release-timeout of `raftstore run`"
         )
+
+
+def _is_unfinished(departure: Departure) -> bool:
+    return departure.cause is Cause.STOP and departure.phase not in (Phase.STOPPED, Phase.OVER)

@@ -13,7 +13,7 @@ log = logging.getLogger("raftstore.node")
 
 # How many sessions a host adopts, renews or releases concurrently. The others are queued, at most once each.
 BACKLOG_WORKERS_MAX = 256
-SLICE_HANDLES_MAX = 256  # How many handles one step on an event loop goes through. The others wait for the next.
+SLICE_HANDLES_MAX = 128  # How many handles one step on an event loop goes through. The others wait for the next.
 
 
 async def in_slices[T](handles: Iterable[T]) -> AsyncIterator[T]:

@@ -45,6 +45,7 @@ from raftstore.ownership.ungated import may_serve
 from raftstore.protocol import ops
 from raftstore.routing import Placement
 from raftstore.status import DrainProgress
+from raftstore.system.backlog import in_slices
 from raftstore.system.wording import counted
 from raftstore.types import Reason
 
@@ -250,8 +251,9 @@ class Drain(DrainBase):
         )
         try:
             while owed := list(filter(its_notices.is_owed, served())):  # Its last calls may still open handles.
-                its_notices.add(owed)
-                for _ in owed:
+                async for session_id in in_slices(owed):
+                    its_notices.add(session_id)
+                async for _ in in_slices(owed):
                     await its_notices.next_due()
         finally:
             its_notices.close()
@@ -359,7 +361,8 @@ class Drain(DrainBase):
             left = await self._await_fetches(progress, mine)
             if not runtime.application.needs_release():
                 left = await self._move_in_parts(progress, left)
-            self._notices.add(left)
+            async for session_id in in_slices(left):
+                self._notices.add(session_id)
             await for_each(range(len(left)), lambda _: self._hand_over_next(progress))
         else:
             await self._let_follow_anchor(progress, mine, runtime.gateway.steering.anchor)
@@ -454,7 +457,7 @@ class Drain(DrainBase):
             try:
                 return await self._hand_over(progress, session_id)
             except _NoticeOwedError:
-                self._notices.add((session_id,))
+                self._notices.add(session_id)
 
     async def _hand_over(self, progress: DrainProgress, session_id: str) -> bool:
         try:

@@ -11,7 +11,7 @@ migration. If they meet, they take turns like any two departures (`../serving/de
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from math import inf
 
 from raftstore.host import slots
@@ -98,14 +98,13 @@ class Notices:
             return notice.node_id
         return targets.preferred_node(session_id)
 
-    def add(self, session_ids: Iterable[str]) -> None:
-        """Let these sessions wait for their grace period, and for its end."""
-        for session_id in session_ids:
-            if self.is_owed(session_id):
-                self._waiting.append(session_id)
-            else:
-                self._due.put_nowait(session_id)
-        if self._waiting and (self._stepping is None or self._stepping.done()):
+    def add(self, session_id: str) -> None:
+        """Let the session wait for its grace period, and for its end."""
+        if not self.is_owed(session_id):
+            self._due.put_nowait(session_id)
+            return
+        self._waiting.append(session_id)
+        if self._stepping is None or self._stepping.done():
             self._stepping = asyncio.get_running_loop().create_task(self._step_until_empty())
 
     async def next_due(self) -> str:

@@ -9,6 +9,7 @@ import pytest
 from raftstore import Reason, SessionState, Unavailable, WorkerHost
 from raftstore.host import pacing
 from raftstore.host.worker import application
+from raftstore.node.handles.application import HandleApplication
 from raftstore.node.handles.login import Login
 from raftstore.node.handles.reconnect import Reconnect
 from raftstore.node.workers.queues import RequestQueues
@@ -163,6 +164,19 @@ async def test_many_handles_end_in_slices_and_no_deadline_overtakes_their_events
         if cause == "stop":
             await stop
     assert ended.largest <= 12
+
+
+@pytest.mark.parametrize(("cause", "question"), [("drain", "notice_ms"), ("stop", "holder_of")])
+async def test_a_drain_and_a_stop_go_through_their_sessions_in_slices(cause, question, monkeypatch):
+    monkeypatch.setattr(backlog, "SLICE_HANDLES_MAX", 4)
+    monkeypatch.setattr("raftstore.node.requests.scans.SESSIONS_AT_ONCE", 4)
+    asked = Iterations()
+    async with servers(on_release=lambda handle: None) as (server, _, _):
+        await logins(server, 100)
+        asked.count_calls(monkeypatch, HandleApplication, question)
+        await getattr(server.node, cause)()
+    assert len(asked) >= 100
+    assert asked.largest <= 12
 
 
 @pytest.mark.parametrize("cause", ["lost worker", "fence"])
