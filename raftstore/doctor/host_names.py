@@ -74,8 +74,21 @@ def check_names(
                 yield Check(NAME, verdict, f"{what} does not resolve: {why}", remedy)
             elif own_address.resolves_to_loopback(address, names.resolved(address)):
                 yield _loopback(config, what, address, names)
+            elif is_own and not names.local(address) and (other := _other_node_here(config, own, names)):
+                hosts = own_address.hosts_in_words(names.resolved(address))
+                detail = f"{what} needs {hosts}, but this machine has the address of {other}"
+                yield Check(NAME, Verdict.PROBLEM, detail, f"Run {other} here, from its own bundle, or correct {key}.")
             elif is_own:
                 yield _own(what, key, address, names)
+
+
+def _other_node_here(config: ClusterConfig, own: Sequence[NodeConfig], names: ResolvedNames) -> str | None:
+    """Return a node besides `own` whose address this machine has. Every machine has loopback, which proves nothing."""
+    for node in config.nodes:
+        is_loopback = node.peer.is_loopback() or own_address.resolves_to_loopback(node.peer, names.resolved(node.peer))
+        if node not in own and not is_loopback and names.local(node.peer):
+            return node.id
+    return None
 
 
 def _loopback(config: ClusterConfig, what: str, address: Address, names: ResolvedNames) -> Check:

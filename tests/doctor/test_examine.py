@@ -25,6 +25,7 @@ from raftstore.storage.markers import write_replaced_mark
 from raftstore.system import mounts
 from raftstore.system.disk import OsDisk
 from raftstore.testing.files import free_ports, temporary_directory, write_cluster
+from raftstore.testing.namespace import Namespace
 from raftstore.testing.waiting import until
 from raftstore.transport import certs
 from raftstore.transport.certs import LEAF_LIFE, Issued, issue_node
@@ -170,6 +171,15 @@ def test_a_new_one_day_certificate_is_fine_unless_its_ca_is_due(
     issue_node(ca, config.cluster, node.id).write(node.cert, node.key, overwrite=True)
     check = check_certificate(config, node)
     assert check.verdict is (Verdict.WARNING if remedy else Verdict.OK) and remedy in check.remedy
+
+
+def test_the_machine_of_another_node_is_named(bare_host: Namespace, directory: Path) -> None:
+    """Somebody has installed the wrong bundle. Adding the missing address would take it from its machine."""
+    bare_host.ip("link set lo up", "address add 10.20.0.1 dev lo")
+    config = write_cluster(directory, {f"vpn-{n}": {"peer": f"10.20.0.{n}:7400"} for n in (1, 2, 3)})
+    check = saying(bare_host.inside(lambda: examine(config, "vpn-2", timeout_s=60)), "peer of vpn-2")
+    assert check.verdict is Verdict.PROBLEM and "but this machine has the address of vpn-1" in check.detail
+    assert check.remedy == "Run vpn-1 here, from its own bundle, or correct peer."
 
 
 def test_wrong_certificate_files_are_reported(directory: Path) -> None:
