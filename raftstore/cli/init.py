@@ -316,8 +316,8 @@ def _check_gateway_options(wireguard: bool, given: dict[str, Any], key_file: str
     is_complete = wireguard and has_address and "clients" in given
     if (wireguard or given or key_file) and not is_complete:
         raise click.UsageError(
-            "Use --wireguard, --address and --clients together, or none of them. The other options for gateways need "
-            "these three, or --lan or --from."
+            "Gateways need --address and --clients, and either --lan SUBNET, if they share one LAN, or --wireguard. To "
+            "replace a server, use --from."
         )
     if wireguard and "networks" not in given:  # An empty list would mean everything.
         raise click.UsageError(

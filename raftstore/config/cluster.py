@@ -126,11 +126,14 @@ class ClusterConfig(Tables):
         votes = sum(node.role != LEARNER for node in self.nodes)
         if self.is_sticky or votes in (1, 3, 5, 7):
             return
+        advice = "Use 1, 3, 5 or 7."
+        if votes < 7:
+            advice += " `raftstore init --witness HOST` adds a node that only votes."
         if votes % 2 == 0:
             why = f"survive no more failures than {votes - 1} would, and have failures more often"
         else:
             why = "are too many, because every change waits for a majority of them"
-        raise ConfigError(f"{self.source}: node: {votes} voting nodes {why}. Use 1, 3, 5 or 7.")
+        raise ConfigError(f"{self.source}: node: {votes} voting nodes {why}. {advice}")
 
     @property
     def founder(self) -> str:

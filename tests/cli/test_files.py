@@ -154,6 +154,7 @@ def test_init_overwrites_nothing(tmp_path: Path) -> None:
         (["--cluster", "a b"], "cluster: the value 'a b' is not allowed"),
         (["--host", "a+b"], "is not a host name"),
         (["--host", "a", "--host", "b"], "2 voting nodes survive no more failures than 1"),
+        (["--host", "a", "--host", "b"], "`raftstore init --witness HOST` adds a node that only votes"),
         (["--nodes", "3", "--host", "a", "--host", "b"], "2 hosts for 3 nodes"),
         (["--host", "10.0.0.256"], "an IPv4 address has four numbers from 0 to 255"),
         (["--witness", "10.0.0.256"], "an IPv4 address has four numbers from 0 to 255"),

@@ -324,8 +324,8 @@ def test_a_witness_needs_no_wireguard(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("arguments", "problem"),
     [
-        (["--wireguard"], "Use --wireguard, --address and --clients together, or none of them."),
-        (["--address", "1.2.3.4", "--clients", "10.0.0.0/24"], "Use --wireguard, --address and --clients together"),
+        (["--wireguard"], "Gateways need --address and --clients"),
+        (["--address", "1.2.3.4", "--clients", "10.0.0.0/24"], "either --lan SUBNET, if they share one LAN, or"),
         (
             ["--wireguard", "--address", "x", "--clients", "10.0.0.0/24", "--network", "10.1.0.0/24"],
             "wireguard.address: 'x' cannot be used",
