@@ -23,8 +23,8 @@ class WatchedProgram(HookProgram):
     as it does when a real client gives up after its `attach`.
     """
 
-    def __init__(self, path: str, journal: JournalWriter) -> None:
-        super().__init__(path)
+    def __init__(self, path: str, node_id: str, journal: JournalWriter) -> None:
+        super().__init__(path, node_id)
         self._journal = journal
         self._connected: dict[object, object] = {}  # the epoch under which each client was acquired
 
@@ -68,7 +68,7 @@ class CheckedHook(Hook):
         super().__init__(node, program, places, open_gate)
 
     def _make_program(self, path: str) -> HookProgram:
-        return WatchedProgram(path, self._journal)
+        return WatchedProgram(path, self.node.node_id, self._journal)
 
     def _note_bound(self, session: Session) -> None:
         super()._note_bound(session)

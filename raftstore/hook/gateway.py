@@ -129,7 +129,7 @@ class Hook:
         node.on_late_commit(lambda op_id, session: self._clients.kept.get(session.session_id) == session.epoch)
 
     def _make_program(self, path: str) -> HookProgram:
-        return HookProgram(path)
+        return HookProgram(path, self.node.node_id)
 
     @property
     def gate(self) -> Gate | None:

@@ -51,10 +51,14 @@ class HookBusyError(HookError):
 
 
 class HookProgram:
-    """A program that takes one word as its argument, and a session as JSON on its standard input."""
+    """A program that takes one word as its argument, and a session as JSON on its standard input.
 
-    def __init__(self, path: str) -> None:
+    It finds its node's id in the variable RAFTSTORE_NODE.
+    """
+
+    def __init__(self, path: str, node_id: str) -> None:
         self._path = path
+        self._node_id = node_id
         # Starting a process blocks the event loop, which the node may share. So yield to the loop between starts.
         self._starting = asyncio.Lock()
         self._begun_s: list[float] = []  # when each `call` in progress began, the oldest first
@@ -164,11 +168,12 @@ class HookProgram:
                 raise HookMissingError(f"{self._path} cannot be started, because it is empty")
 
     async def _start(self, what: str, text: bytes, stdout: IO[bytes] | None) -> asyncio.subprocess.Process:
+        environment = os.environ | {"RAFTSTORE_NODE": self._node_id}
         try:
             with _memory_file() as stdin:  # A pipe would break if the program does not read it.
                 stdin.write(text)
                 stdin.seek(0)
-                return await start_program(self._path, what, stdin=stdin, stdout=stdout)
+                return await start_program(self._path, what, stdin=stdin, stdout=stdout, env=environment)
         except OSError as problem:
             raise HookMissingError(f"{self._path} cannot be started: {problem}") from None
 

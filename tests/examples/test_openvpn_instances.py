@@ -2,6 +2,7 @@
 
 import os
 import signal
+import stat
 
 import pytest
 
@@ -39,6 +40,23 @@ def said(gateway, word, *prefix):
 def test_the_places_are_those_of_the_server(gateway, lines, arguments, places):
     gateway.start(FILES + lines, f"--config server.conf {arguments}")
     assert gateway.instances() == ["instance openvpn", *places, "end"]
+
+
+@pytest.mark.parametrize(
+    ("node", "socket", "warnings"),
+    [
+        ("vpn-2", "vpn-2.sock", []),
+        ("vpn-2", "elsewhere/vpn-1.sock", []),  # The node's sandbox may hide a directory.
+        ("vpn-1", "vpn-2.sock", ["`setenv RAFTSTORE_NODE vpn-1`. Write vpn-2 there"]),
+        ("vpn-2", "vpn-1.sock", ["`setenv RAFTSTORE_SOCKET vpn-1.sock`. Write vpn-2.sock there"]),
+    ],
+)
+def test_a_line_that_was_copied_from_another_gateway_is_named(gateway, node, socket, warnings):
+    gateway.environment["RAFTSTORE_NODE"] = "vpn-2"
+    os.mknod(gateway.directory / "vpn-2.sock", stat.S_IFSOCK)
+    gateway.start(f"{FILES}setenv RAFTSTORE_NODE {node}\nsetenv RAFTSTORE_SOCKET HERE/{socket}")
+    expected = [f"OpenVPN admits nobody, because it has {warning}, and restart OpenVPN" for warning in warnings]
+    assert said(gateway, "warn") == expected
 
 
 def test_each_local_line_is_a_port(gateway):

@@ -119,6 +119,13 @@ def test_an_answer_for_another_node_or_session_admits_nobody(tmp_path: Path, oth
     assert not gateway.may_admit(gateway.run("client-connect", **other))
 
 
+def test_a_socket_without_a_node_is_not_reported_as_a_tcp_port(tmp_path: Path) -> None:
+    gateway = Gateway(tmp_path, "curl")
+    gateway.fake("curl", "echo 'curl: (7) Failed to connect to localhost port 80 after 0 ms' >&2; exit 7")
+    logged = gateway.run("client-connect").stderr
+    assert "vpn-1.sock: no node listens there" in logged and "port 80" not in logged
+
+
 def test_a_refused_login_is_sent_away_without_a_release(tmp_path: Path) -> None:
     gateway = Gateway(tmp_path, "curl")
     gateway.fake("curl", REFUSED)

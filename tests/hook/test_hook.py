@@ -34,6 +34,11 @@ async def test_a_session_moves_only_after_its_release(tmp_path: Path) -> None:
         assert second.node.owns("alice") and first.calls() == ["reset", "release alice"]
 
 
+async def test_the_program_learns_the_id_of_its_node(tmp_path: Path) -> None:
+    async with gateways(tmp_path, 1, script=f'{SCRIPT}echo "$RAFTSTORE_NODE" >"$0.node"\n'):
+        assert (tmp_path / "vpn-1.node").read_text() == "vpn-1\n"
+
+
 async def test_the_gate_follows_each_renewal_without_waiting_for_a_poll(tmp_path, monkeypatch):
     """A promise that arrives late may expire before the next poll."""
     monkeypatch.setattr(gateway, "GUARD_S", 600)

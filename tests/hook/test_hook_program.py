@@ -19,7 +19,7 @@ async def test_an_empty_file_confirms_nothing(tmp_path, monkeypatch, text):
     path.write_text(text)
     path.chmod(0o755)
     with pytest.raises(HookMissingError, match="is empty"):
-        await HookProgram(str(path)).call("release", {"session_id": "alice"})
+        await HookProgram(str(path), "vpn-1").call("release", {"session_id": "alice"})
 
 
 @pytest.fixture
@@ -28,7 +28,7 @@ def echo(tmp_path):
     path = tmp_path / "hook"
     path.write_text('#!/bin/sh\nif [ "$1" = list ]; then cat "$0.input"; else cat >"$0.input"; fi\n')
     path.chmod(0o755)
-    return HookProgram(str(path))
+    return HookProgram(str(path), "vpn-1")
 
 
 async def test_a_portable_python_needs_no_temporary_directory_either(echo, tmp_path, monkeypatch):
@@ -66,5 +66,5 @@ async def test_a_copy_of_the_input_is_private(tmp_path):
     path = tmp_path / "hook"
     path.write_text('#!/bin/sh\numask 0\ncp /dev/stdin "$0.input"\n')
     path.chmod(0o755)
-    await HookProgram(str(path)).call("release", {"session_id": "alice"})
+    await HookProgram(str(path), "vpn-1").call("release", {"session_id": "alice"})
     assert (tmp_path / "hook.input").stat().st_mode & 0o777 == 0o600

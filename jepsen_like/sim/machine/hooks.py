@@ -62,7 +62,7 @@ class SimHook(Hook):
         self._violation = violation
 
     def _make_program(self, path: str) -> program.HookProgram:
-        return SimProgram(path)
+        return SimProgram(path, self.node.node_id)
 
     async def start(self) -> None:
         loop: Any = asyncio.get_running_loop()
