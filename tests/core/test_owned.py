@@ -1,6 +1,7 @@
 """`owns`, which gateways call for every packet: what makes it true, and everything that makes it false."""
 
 import gc
+import sys
 from collections.abc import Callable
 
 from raftstore.core.lease import Owned
@@ -266,6 +267,27 @@ def test_a_session_that_is_being_released_is_lost_with_the_lease() -> None:
     assert owned.begin_release("s") == 1 and not owned.owns("s")
     assert owned.fence() == [("s", 1)] and owned.fence() == []
     assert owned.end_giving_up("s") == 0
+
+
+def test_a_fence_of_the_watchdog_survives_a_release_between_any_two_of_its_instructions() -> None:
+    owned = granted(FakeClock())
+    owned.begin_release("s")
+    begun = []
+
+    def release_another(frame, _event, _argument):
+        frame.f_trace_opcodes = True
+        begun.append(f"other{len(begun)}")
+        owned.begin_release(begun[-1])
+        return release_another
+
+    previous = sys.gettrace()
+    sys.settrace(release_another)
+    try:
+        lost = owned.fence()
+    finally:
+        sys.settrace(previous)
+    assert lost == [("s", 1)]
+    assert not owned.is_being_emptied
 
 
 def test_the_gate_deadline_is_never_later_than_that_of_owns() -> None:

@@ -19,7 +19,7 @@ _Timer = tuple[int, str]  # when it is due in nanoseconds, and its session
 class SessionTimers:
     """Calls `on_due(session_id)`, earliest first, for a few in each iteration. Only one event loop uses it.
 
-    If `on_due` only queues its work, a whole slice of handles fires in one iteration.
+    If `on_due` only queues its work, as many fire in one iteration as a `Backlog` can begin.
     """
 
     def __init__(self, clock: Clock, on_due: Callable[[str], object], *, only_queues: bool = False) -> None:
@@ -71,7 +71,7 @@ class SessionTimers:
         self._wake_up = None
         now_ns = self._clock.now_ns()
         try:
-            for _ in range(backlog.SLICE_HANDLES_MAX if self._only_queues else throttle.THROTTLE_STARTS_MAX):
+            for _ in range(backlog.BACKLOG_WORKERS_MAX if self._only_queues else throttle.THROTTLE_STARTS_MAX):
                 if not self._heap or self._heap[0][0] > now_ns:
                     break
                 timer = heapq.heappop(self._heap)

@@ -236,6 +236,8 @@ class Drain(DrainBase):
 
     @override
     async def outlast_notices(self) -> None:
+        if self._has_ended.is_set():
+            return
         is_owed = self._notices.is_owed  # A drain that has just begun has not come to its notices yet.
         if self._notices.is_used or any(is_owed(session_id) for session_id, _ in self._runtime.owned.held()):
             await self._has_ended.wait()

@@ -81,7 +81,8 @@ class RequestQueues:
 
     def _run_some(self) -> None:
         self._is_scheduled = False
-        shares = ((self._confirmations, backlog.SLICE_HANDLES_MAX), (self._writes, WORKER_STARTS_MAX))
+        # A worker runs that many callbacks at once. After a pause, their confirmations must precede their timeouts.
+        shares = ((self._confirmations, backlog.BACKLOG_WORKERS_MAX), (self._writes, WORKER_STARTS_MAX))
         if any(len(queue) > share for queue, share in shares):
             self._schedule()
         for queue, share in shares:
