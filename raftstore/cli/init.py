@@ -378,6 +378,8 @@ def _print_next_steps(path: Path, made: NewCluster, old_file: str | None, *, rul
     for node_id in config.node_ids:
         click.echo(f"  {how_to_install(config, node_id) if has_bundles else f'raftstore run{option} --node {node_id}'}")
     if config.wireguard is None and not config.worker_group:
+        if has_bundles:
+            click.echo("For OpenVPN, or another VPN with a hook, add --hook and --gate to each of these commands.")
         instead = "run `raftstore unpack - DIR` as its user" if has_bundles else "start that program"
         click.echo(f"If your program embeds its node, {instead} instead.")
     if is_marked and is_on_loopback(config):

@@ -59,3 +59,8 @@ def test_the_next_steps_include_those_of_an_embedded_node(tmp_path, monkeypatch,
     result = cli("init", str(tmp_path), *options.split())
     assert result.exit_code == 0, result.output
     assert re.findall(r"If your program embeds its node, (.*) instead", result.stdout) == advice
+
+
+def test_the_next_steps_name_the_options_that_openvpn_needs(tmp_path, monkeypatch):
+    monkeypatch.setattr("raftstore.cli.init.runs_as_services", lambda _: True)
+    assert "add --hook and --gate" in cli("init", str(tmp_path)).stdout
