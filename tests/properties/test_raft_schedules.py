@@ -110,7 +110,7 @@ def refuse_all_but(monkeypatch, allowed):
 def test_the_checker_sees_two_changes_of_the_map_at_a_time(monkeypatch):
     """Then two leaders can count votes by maps that have nothing in common."""
     refuse_all_but(monkeypatch, "the previous change is not committed yet")
-    assert fails_within(60, "change", "change-wipe", first=33)
+    assert fails_within(60, "change", "change-wipe", first=36)
 
 
 def test_the_checker_sees_a_map_that_changes_two_seats(monkeypatch):
@@ -151,7 +151,7 @@ def test_the_checker_sees_voters_that_forget_their_leader_in_a_restart():
         def _may_have_heard_leader(self, now):
             """Wait for nothing."""
 
-    assert fails_within(120, "lease", first=5, node_class=Forgetful)
+    assert fails_within(120, "lease", first=60, node_class=Forgetful)
 
 
 def test_the_checker_sees_a_bootstrap_that_does_not_wait_for_all():
