@@ -10,7 +10,7 @@ import sys
 from functools import partial
 
 from checks import common
-from checks.common import COMPILED, INSTALL, NOTES, PAGES, PROGRAMS, TESTS
+from checks.common import INSTALL, NOTES, PAGES, PROGRAMS, TESTS, compilation, digests
 from checks.machine import ENVIRONMENT, PROJECT, root
 from checks.record import Record
 from checks.runner import main
@@ -21,14 +21,15 @@ TIMEOUT_S = 3000  # for each step; over twice what the longest takes on a slow m
 check = partial(common.check, timeout_s=TIMEOUT_S)
 part = partial(common.part, timeout_s=TIMEOUT_S)
 
+# Two steps run at a time, except for the last two, which use the real clock. So the short ones pass beside the tests.
 STEPS = [
     INSTALL,
     PROGRAMS,
-    check("ruff", "check the style of all code", "ruff check .; ruff format --check ."),
+    check("ruff", "check the style of all code", "ruff check .; ruff format --check .", shares_machine=True),
     check("mypy", "check the types of the source", "mypy --strict -p raftstore -p jepsen_like", shares_machine=True),
     check("imports", "check the layers", "lint-imports", shares_machine=True),
-    check("quick", "run the README's test command", "tests", needs=["programs"], checks=[root]),
-    COMPILED,
+    check("quick", "run the README's test command", "tests", needs=["programs"], checks=[root], shares_machine=True),
+    compilation("compiled", "build the compiled modules, without the slow optimizations of C", optimization=0),
     check(
         "manual",
         "build the site, without warnings or broken links",
@@ -42,33 +43,15 @@ STEPS = [
         is_reproducible=True,
         shares_machine=True,
     ),
+    digests("digests", build="compiled"),
+    part("virtual-clock", "run the slow tests on the virtual clock", shares_machine=True),
     check(
-        "digests",
-        "require the same histories from the compiled build",
-        # These seeds use no `gather_ms` and no `upgrade` fault (jepsen_like/sim/plans/plan.py), because compiled
-        # modules cannot be patched for those. All but 508 use small bounds. Compiled modules ignore those of Raft
-        # (jepsen_like/sim/plans/bounds.py). 59 and 328 draw one of them, `snapshot_window_chunks`, which must therefore
-        # have no effect on their runs.
-        """
-        digests() {
-          for seed in 59 328 508 722; do
-            python -m jepsen_like sim --seed $seed >"$out/$1.$seed" || { cat "$out/$1.$seed" >&2; exit 1; }
-            grep -o 'digest .*' "$out/$1.$seed"
-          done
-        }
-        digests plain >"$out/plain" &
-        cd "$kept/compiled"
-        python -m raftstore --version | grep compiled
-        digests compiled >"$out/compiled"
-        wait $!
-        diff "$out/plain" "$out/compiled"
-        """,
-        needs=["compiled"],
+        "defects",
+        "find every planted defect",
+        "python -m jepsen_like mutants --replay",
         ignores=[*PAGES, *TESTS],
+        shares_machine=True,
     ),
-    part("virtual-clock", "run the slow tests on the virtual clock"),
-    check("defects", "find every planted defect", "python -m jepsen_like mutants --replay", ignores=[*PAGES, *TESTS]),
-    part("pinned-seeds", "simulate the seeds that have found a fault in the product", ignores=PAGES),
     check(
         "fixed-seeds",
         "simulate a few seeds of each workload",
@@ -84,6 +67,7 @@ STEPS = [
         seeds 2 --with workers --with ends
         """,
         ignores=[*PAGES, *TESTS],
+        shares_machine=True,
     ),
     check("demo", "run the README's demo", 'cd "$out"; "$kept/plain/bin/raftstore" demo', needs=["plain"]),
     part("real-clock", "run the tests in tests/real_clock.txt", "-n 3", ignores=[*NOTES, "!CHANGELOG.md"]),

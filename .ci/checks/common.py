@@ -54,6 +54,55 @@ def part(name: str, purpose: str, arguments: str = "", **options: Any) -> Step:
     return check(name, purpose, f"tests --part {name} {arguments}", needs=["programs"], checks=[root], **options)
 
 
+def compilation(name: str, purpose: str, optimization: int) -> Step:
+    """Return a step that builds the compiled modules, and installs them into its folder."""
+    script = f"""
+    MYPYC_OPT_LEVEL={optimization} HATCH_BUILD_HOOK_ENABLE_MYPYC=1 pip install --quiet --no-deps --target "$out" .
+    ! find . -name '*.so' | grep . # In the source tree they would shadow their sources.
+    """
+    return check(
+        name,
+        purpose,
+        script,
+        needs=["programs"],
+        ignores=[*PAGES, *TESTS],
+        is_reproducible=True,
+        shares_machine=True,
+        timeout_s=900,
+    )
+
+
+def digests(name: str, build: str) -> Step:
+    """Return a step that compares the histories of the plain build with those of the compiled one in step `build`."""
+    # These seeds use no `gather_ms` and no `upgrade` fault (jepsen_like/sim/plans/plan.py), because compiled modules
+    # cannot be patched for those. All but 508 use small bounds. Compiled modules ignore those of Raft
+    # (jepsen_like/sim/plans/bounds.py). 59 and 328 draw one of them, `snapshot_window_chunks`, which must therefore
+    # have no effect on their runs.
+    script = """
+    digests() {
+      for seed in 59 328 508 722; do
+        python -m jepsen_like sim --seed $seed >"$out/$1.$seed" || { cat "$out/$1.$seed" >&2; exit 1; }
+        grep -o 'digest .*' "$out/$1.$seed"
+      done
+    }
+    digests plain >"$out/plain" &
+    cd "$kept/$build"
+    python -m raftstore --version | grep compiled
+    digests compiled >"$out/compiled"
+    wait $!
+    diff "$out/plain" "$out/compiled"
+    """
+    return check(
+        name,
+        f"require the same histories from the {build} build",
+        f"build={build}{script}",
+        needs=[build],
+        ignores=[*PAGES, *TESTS],
+        shares_machine=True,
+        timeout_s=900,
+    )
+
+
 INSTALL = Step(
     "install",
     "install the pinned dependencies into a new environment",
@@ -92,18 +141,4 @@ PROGRAMS = Step(
     is_reproducible=True,
     shares_machine=True,
     timeout_s=1200,
-)
-
-COMPILED = check(
-    "compiled",
-    "build and install the compiled modules",
-    """
-    HATCH_BUILD_HOOK_ENABLE_MYPYC=1 pip install --quiet --no-deps --target "$out" .
-    ! find . -name '*.so' | grep . # In the source tree they would shadow their sources.
-    """,
-    needs=["programs"],
-    ignores=[*PAGES, *TESTS],
-    is_reproducible=True,
-    shares_machine=True,
-    timeout_s=900,
 )

@@ -21,6 +21,7 @@ UNSET = {
     "PYTEST_ADDOPTS",
     "RAFTSTORE_THOROUGH",
     "HATCH_BUILD_HOOK_ENABLE_MYPYC",
+    "MYPYC_OPT_LEVEL",
 }
 ENVIRONMENT = {name: value for name, value in os.environ.items() if name not in UNSET} | {
     "PATH": PATH,

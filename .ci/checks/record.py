@@ -38,7 +38,7 @@ class Step:
     ignores: Sequence[str] = ()  # Its result depends on all files but these. If in doubt, do not list a file.
     is_per_commit: bool = False  # Its result counts for one commit only.
     is_reproducible: bool = False  # Running it again makes equivalent files, and so voids no other step's result.
-    shares_machine: bool = False  # It needs one CPU and no real clock, so it may run beside another such step.
+    shares_machine: bool = False  # It needs no real clock, so it may run beside another such step.
     timeout_s: float = STEP_MAX_S  # If it takes longer, it is stopped, and has failed.
 
 

@@ -16,8 +16,8 @@ jobs:
       matrix:
         steps: # The last job has all that the others lack.
           - virtual-clock
-          - defects pinned-seeds fixed-seeds
-          - --without virtual-clock --without defects --without pinned-seeds --without fixed-seeds
+          - defects fixed-seeds
+          - --without virtual-clock --without defects --without fixed-seeds
     container:
       image: python:3.14-slim-bookworm
       options: --init --privileged # The tests create network namespaces, and load eBPF programs.

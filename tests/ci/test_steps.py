@@ -12,7 +12,7 @@ from tests.plugins import parts
 from tests.plugins.tiers import ROOT
 
 STEPS = {step.name: step for step in release.STEPS}
-KINDS_OF_TESTS = [set(), {"slow"}, {"slow", "real_clock"}]
+KINDS_OF_TESTS = [set(), {"slow"}, {"slow", "variant"}, {"slow", "real_clock"}]
 
 
 def depends_on(name, file):
@@ -82,7 +82,7 @@ def test_the_real_clock_has_each_guarantee_and_the_machine_to_itself():
     guarantees = re.findall(r"^\d\. \*\*(.+?)\*\*", (ROOT / "README.md").read_text(), re.MULTILINE)
     assert guarantees
     assert [each for each in guarantees if each not in (ROOT / parts.LIST).read_text()] == []
-    assert not any(STEPS[name].shares_machine for name in [parts.REAL_CLOCK, *parts.ON_THE_REAL_CLOCK])
+    assert not any(STEPS[name].shares_machine for name in ["demo", parts.REAL_CLOCK, *parts.ON_THE_REAL_CLOCK])
 
 
 def test_contributing_says_when_to_run_each_deep_step():

@@ -1,7 +1,7 @@
 """Divides all tests into parts. `pytest --part NAME` runs one, as does the step of that name in .ci/run or .ci/deep.
 
 .ci/run has the tests on the virtual clock, and those on the real clock that tests/real_clock.txt lists. The others
-belong to a step of .ci/deep, by their folder.
+belong to a step of .ci/deep, by their folder. So do the cases with the marker `variant`, and the pinned seeds.
 """
 
 import functools
@@ -13,6 +13,7 @@ from tests.released.releases import RELEASES
 
 QUICK = "quick"
 VIRTUAL_CLOCK = "virtual-clock"
+VARIANTS = "variants"
 REAL_CLOCK = "real-clock"
 
 LIST = "tests/real_clock.txt"
@@ -53,7 +54,7 @@ ON_THE_REAL_CLOCK = {
     "example-tests": ["examples/"],
     "jepsen-tests": ["jepsen_like/"],
 }
-PARTS = [QUICK, VIRTUAL_CLOCK, REAL_CLOCK, *ON_ANY_CLOCK, *ON_THE_REAL_CLOCK]
+PARTS = [QUICK, VIRTUAL_CLOCK, VARIANTS, REAL_CLOCK, *ON_ANY_CLOCK, *ON_THE_REAL_CLOCK]
 
 
 @functools.cache
@@ -74,7 +75,9 @@ def part_of(nodeid: str, markers: set[str]) -> str | None:
         return part
     if "real_clock" in markers:
         return look_up(ON_THE_REAL_CLOCK, nodeid)
-    return VIRTUAL_CLOCK if "slow" in markers else QUICK
+    if "slow" not in markers:
+        return QUICK
+    return VARIANTS if "variant" in markers else VIRTUAL_CLOCK
 
 
 def all_files() -> list[str]:
@@ -85,7 +88,7 @@ def files_of(part: str) -> list[str]:
     """Return the files that can have tests of this part. Every process imports every file that it collects."""
     if part == REAL_CLOCK:
         return sorted({entry.partition("::")[0] for entry in listed()})
-    if part in (QUICK, VIRTUAL_CLOCK):
+    if part in (QUICK, VIRTUAL_CLOCK, VARIANTS):
         return [file for file in all_files() if not look_up(ON_ANY_CLOCK, file)]
     beginnings = tuple(f"tests/{name.partition('::')[0]}" for name in (ON_ANY_CLOCK | ON_THE_REAL_CLOCK)[part])
     return [file for file in all_files() if file.startswith(beginnings)]

@@ -1,4 +1,4 @@
-"""Seeds that have failed once. Those that found a product fault run for every change, and false alarms run nightly.
+"""Seeds that have failed once. Some have found a product fault, and the others were false alarms. .ci/deep runs both.
 
 A seed's course changes with the code, so it can stop reaching its fault and still pass. Guard a new product fault with
 a direct test or a planted defect instead. Drop a seed if it passes without its fix while such a guard fails.
