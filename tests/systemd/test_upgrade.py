@@ -92,7 +92,8 @@ def restart_node(site, number, commands):
     """Type the manual's commands for this node, and wait until the cluster is whole and serves its client."""
     desk = site["vpn-1"]
     for_node = commands.replace("vpn-2", f"vpn-{number}").replace("10.0.0.2", f"10.0.0.{number}")
-    desk.type(for_node.replace("./raftstore", "raftstore"))
+    for command in for_node.replace("./raftstore", "raftstore").splitlines():
+        desk.type(command)
     site[f"vpn-{number}"].wait_state("active")
     until(lambda: desk.succeeds("raftstore status"), "the cluster is whole again")
     site.wait_for_packets()
@@ -110,7 +111,6 @@ def protocol_level(machine):
 def test_a_cluster_of_the_last_release_is_upgraded_and_rolled_back_as_the_manual_says(released_site):
     site, desk = released_site, released_site["vpn-1"]
     hold = "/etc/systemd/system/raftstore@.service.d/override.conf"
-    site["vpn-3"].write(hold, HOLD_LEVEL)
     desk.type(f"""
         raftstore init made --host 10.0.0.1 --host 10.0.0.2 --host 10.0.0.3 {GATEWAY_OPTIONS}
         cd made
@@ -123,16 +123,21 @@ def test_a_cluster_of_the_last_release_is_upgraded_and_rolled_back_as_the_manual
     site.wait_for_packets()
     assert running_releases(desk) == [OLDEST_SUPPORTED] * 3
 
-    for number in (1, 2, 3):
+    desk.write(hold, HOLD_LEVEL)
+    desk.type("systemctl daemon-reload")
+    restart_node(site, 1, UPGRADE)
+    assert f"vpn-1 is held at level {LEVEL_SERVED}" in desk.type("raftstore status")
+    for number in (2, 3):
         restart_node(site, number, UPGRADE)
     assert running_releases(desk) == [__version__] * 3
     assert protocol_level(desk) == LEVEL_SERVED
 
+    site["vpn-2"].write("/opt/raftstore-new/pyvenv.cfg", "")  # An earlier rollback has left this.
     restart_node(site, 2, ROLL_BACK)
     assert running_releases(desk) == [__version__, OLDEST_SUPPORTED, __version__]
 
     restart_node(site, 2, UPGRADE)
-    site["vpn-3"].type(f"rm {hold}; systemctl daemon-reload; systemctl restart raftstore@vpn-3")
+    desk.type(f"rm {hold}; systemctl daemon-reload; systemctl restart raftstore@vpn-1")
     until(lambda: desk.succeeds("raftstore status"), "the cluster is whole again")
     until(lambda: protocol_level(desk) == LEVEL_MAX, "the cluster is at the highest level")
     site.wait_for_packets()
