@@ -24,6 +24,7 @@ from tests.jepsen_like.exemptions.fakes import (
 
 RECOVERING, FROZEN = SessionState.RECOVERING, SessionState.FROZEN
 S, OTHER = {"s"}, {"other"}
+BINDING = "t1\nudp\n198.51.100.1:4500"
 
 
 def equip(process, **sessions):
@@ -84,7 +85,7 @@ def unoffered(
     if tried_until is not None:
         watch._arrivals[process]._tried_until["s"] = tried_until
     if closed_epoch is not None:
-        close(process, epoch=closed_epoch)
+        close(process, epoch=closed_epoch, binding=BINDING)
     for world.scheduler.now in (NOW, NOW + OFFER_MAX_NS):
         watch._poll()
     return world.violations
@@ -140,6 +141,7 @@ ALONE = {"has_majority": False}
 LATE = {"state": RECOVERING, "reason": "LATE_COMMIT"}
 FETCHED = {"state": RECOVERING, "reason": "FAILOVER"}
 CLOSED = {"state": RECOVERING, "reason": "DETACHED"}
+THAWED = {"state": RECOVERING, "reason": "FREEZE_TIMEOUT", "binding": BINDING}  # A move has failed since.
 RESUMED_BY_THE_NODE = [birth(detail="t0"), transition(5, 2, "Resumed", "resume", detail="t0")]
 LOGOUT = [handle(), of_handle(2, "host_logout")]
 RIDES_OUT = "A call rides out an election"
@@ -230,8 +232,12 @@ LEFT_TO_ITS_CLIENT = [
         ArrivalWatch._is_left_to_its_client,
         "is_given_up and record in self._closed[process]",
         quoting=RETRIES,
-        inside=unoffered(dropped=S, closed_epoch=1),
-        outside=[unoffered(dropped=S, closed_epoch=0), unoffered(closed_epoch=1)],
+        inside=unoffered(record=THAWED, dropped=S, closed_epoch=1),
+        outside=[
+            unoffered(record=THAWED, dropped=S, closed_epoch=0),
+            unoffered(record=THAWED, closed_epoch=1),
+            unoffered(record=THAWED | {"binding": BINDING.replace("t1", "t2")}, dropped=S, closed_epoch=1),
+        ],
     ),
     Border(
         ArrivalWatch._is_left_to_its_client,
