@@ -13,14 +13,14 @@ from raftstore.types import Session
 class SessionCounts(NamedTuple):
     """The sessions that take up a node's memory."""
 
-    owned: int  # those that it acts for
+    owned: int  # those that it acts for, or is giving up
     stored: int  # all in its replica, including the ended ones
 
 
 def count_sessions(node: Node) -> SessionCounts:
     """Return how many sessions the node has. Call this on its event loop."""
     runtime = node._runtime
-    return SessionCounts(len(runtime.owned), len(runtime.machine.sessions))
+    return SessionCounts(len(runtime.owned) + len(runtime.owned.giving_up()), len(runtime.machine.sessions))
 
 
 def resume_arrivals_with(node: Node, resume: Callable[[Session], None]) -> None:

@@ -7,11 +7,12 @@ import weakref
 
 import pytest
 
-from raftstore import local_cluster
-from raftstore.node.service_api import SessionCounts
+from raftstore import SessionHost, local_cluster
+from raftstore.node.service_api import SessionCounts, count_sessions
 from raftstore.service.collector import FULL_INTERVAL_MAX_S, FULL_INTERVAL_MIN_S, Collector, collect_garbage
 from raftstore.testing.processes import LocalProcesses
 from raftstore.testing.waiting import until
+from tests.node.handles.rig import address
 
 # Python's own collections are off, as they are in effect while as many objects are freed as are created.
 PROBED_SERVICE = """
@@ -136,3 +137,12 @@ async def test_an_embedded_node_leaves_the_collector_alone():
     before = gc.get_threshold()
     async with local_cluster(1):
         assert gc.get_threshold() == before
+
+
+async def test_the_sessions_that_a_stop_has_released_still_explain_memory():
+    async with local_cluster(1) as nodes:
+        [node] = nodes.values()
+        host = SessionHost(node, on_release=lambda handle: None, release_veto=False)
+        await host.login("alice", binding=address())
+        await node.stop()
+        assert count_sessions(node) == SessionCounts(owned=1, stored=1)
