@@ -2,9 +2,8 @@
 
 import asyncio
 import logging
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from itertools import islice
 
 from raftstore.system.tasks import despite_protection, start_protected
 from raftstore.system.throttle import Throttle
@@ -16,25 +15,34 @@ BACKLOG_WORKERS_MAX = 256
 SLICE_HANDLES_MAX = 128  # How many handles one step on an event loop goes through. The others wait for the next.
 
 
-async def in_slices[T](handles: Iterable[T]) -> AsyncIterator[T]:
+def in_slices[T](handles: Iterable[T]) -> AsyncIterator[T]:
     """Iterate, and let the event loop do its other work after each slice."""
-    for count, handle in enumerate(handles, 1):
-        yield handle
-        if count % SLICE_HANDLES_MAX == 0:
-            await asyncio.sleep(0)
+    return _yield_slices(deque(handles))
 
 
 def run_in_slices[T](handles: Iterable[T], step: Callable[[T], object], then: Callable[[], object]) -> None:
     """Call `step` for each item, and finally `then`. The first slice runs now, and one more in each loop iteration."""
-    remaining = iter(handles)
-    some = list(islice(remaining, SLICE_HANDLES_MAX))
-    for handle in some:
+    _run_slice(deque(handles), step, then)
+
+
+# Both take each item out of the queue. A list might be the last to keep them, and would free all in one iteration.
+async def _yield_slices[T](remaining: deque[T]) -> AsyncIterator[T]:
+    for count in range(1, len(remaining) + 1):
+        yield remaining.popleft()
+        if count % SLICE_HANDLES_MAX == 0:
+            await asyncio.sleep(0)
+
+
+def _run_slice[T](remaining: deque[T], step: Callable[[T], object], then: Callable[[], object]) -> None:
+    count = min(len(remaining), SLICE_HANDLES_MAX)
+    for _ in range(count):
+        handle = remaining.popleft()
         try:
             step(handle)
         except Exception:  # One session's problem must not hold up the others.
             log.exception("Background work for session %s failed. The node keeps running.", handle)
-    if len(some) == SLICE_HANDLES_MAX:
-        asyncio.get_running_loop().call_soon(run_in_slices, remaining, step, then)
+    if count == SLICE_HANDLES_MAX:
+        asyncio.get_running_loop().call_soon(_run_slice, remaining, step, then)
     else:
         then()
 
