@@ -83,12 +83,16 @@ def check_names(
 
 
 def _other_node_here(config: ClusterConfig, own: Sequence[NodeConfig], names: ResolvedNames) -> str | None:
-    """Return a node besides `own` whose address this machine has. Every machine has loopback, which proves nothing."""
+    """Return the node whose address this machine has instead of one of `own`, if there is such a node.
+
+    Every machine has loopback, which proves nothing.
+    """
+    here = []
     for node in config.nodes:
         is_loopback = node.peer.is_loopback() or own_address.resolves_to_loopback(node.peer, names.resolved(node.peer))
-        if node not in own and not is_loopback and names.local(node.peer):
-            return node.id
-    return None
+        if not is_loopback and names.local(node.peer):
+            here.append(node)
+    return here[0].id if here and not any(node in own for node in here) else None
 
 
 def _loopback(config: ClusterConfig, what: str, address: Address, names: ResolvedNames) -> Check:

@@ -182,6 +182,14 @@ def test_the_machine_of_another_node_is_named(bare_host: Namespace, directory: P
     assert check.remedy == "Run vpn-1 here, from its own bundle, or correct peer."
 
 
+def test_a_node_that_shares_its_machine_gets_the_advice_about_nat(bare_host: Namespace, directory: Path) -> None:
+    bare_host.ip("link set lo up", "address add 10.20.0.1 dev lo")
+    nodes = {f"vpn-{n}": {"peer": f"10.20.0.1:740{n}", "api": f"tcp:203.0.113.1:750{n}"} for n in (1, 2, 3)}
+    config = write_cluster(directory, nodes)
+    check = saying(bare_host.inside(lambda: examine(config, "vpn-2", timeout_s=60)), "api of vpn-2")
+    assert check.verdict is Verdict.PROBLEM and "Behind NAT, set api_bind" in check.remedy
+
+
 def test_wrong_certificate_files_are_reported(directory: Path) -> None:
     config = cluster(directory)
     (directory / "revoked").write_text("vpn-1\n")
