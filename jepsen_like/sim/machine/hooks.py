@@ -27,6 +27,7 @@ from raftstore.hook import program
 from raftstore.hook.gateway import Hook
 from raftstore.hook.places import GatedPlace
 from raftstore.node.node import Node
+from raftstore.types import Session
 
 QUICK_S = 0.005
 FAILS = 0.03  # probability that a program fails
@@ -54,6 +55,7 @@ class SimHook(Hook):
         self.attempts: dict[str, str] = {}  # the clients that are connecting to its VPN, by their transport ids
         self.at_next_release: dict[str, Callable[[], None]] = {}  # what a client does just when its release begins
         self._settling: set[str] = set()  # the sessions that are being released because they have no client
+        self._releasing: set[str] = set()  # the sessions that the node releases on its own, without need of a list
         self.is_started = False
         self.queued_at = 0  # when a release last started right after another one for the same client
         self._released_at: dict[str | None, int] = {}
@@ -77,6 +79,13 @@ class SimHook(Hook):
         finally:
             self._settling.discard(session_id)
 
+    async def _release(self, session_id: str, current: Session | None, is_detach: bool = False) -> None:
+        self._releasing.add(session_id)
+        try:
+            await super()._release(session_id, current, is_detach)
+        finally:
+            self._releasing.discard(session_id)
+
     def _start_program(self, what: str, session: dict[str, Any], stdout: IO[bytes] | None) -> HookProcess:
         if stdout is not None:
             return HookProcess(asyncio.get_running_loop().create_task(self._list(stdout)))
@@ -97,7 +106,7 @@ class SimHook(Hook):
         release = f"the release of {session['session_id']} at {self.node.node_id}"
         if session.get("last_binding") and session["owner"] != self.node.node_id:
             self._violation("hook_calls", f"{release} got the binding of {session['owner']}")
-        if "connections" in session and "owner" not in session:
+        if session["session_id"] not in self._releasing:
             self._violation("hook_calls", f"{release} came only after two lists had shown it without a session")
 
     async def _list(self, stdout: IO[bytes]) -> int:

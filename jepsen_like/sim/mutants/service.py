@@ -188,6 +188,11 @@ SERVICE_MUTANTS: dict[str, Defect] = {
         "hook_calls",
         edit(Hook._release, "_as_served_by(self.node.node_id, served, current)", "current"),
     ),
+    "only-the-list-releases": Defect(
+        "A hook is not called for a lost session, so its client stays until the VPN's list shows it as a stray.",
+        "hook_calls",
+        edit(Hook._try_release, "await self._release(session_id, session)", "pass"),
+    ),
     "logins-are-not-recorded": Defect(
         "A hook is told that its VPN admits clients without asking, although they have asked.",
         "hook_calls",
