@@ -103,7 +103,7 @@ class DrainBase(ABC):
     async def outlast_notices(self) -> None:  # noqa: B027 - a sticky node gives no notices
         """Wait for the end of a running drain if it gives notices, because its clients rely on their deadlines."""
 
-    async def send_away(self, served: Callable[[], list[str]], is_served: Callable[[str], bool]) -> None:  # noqa: B027
+    async def send_away(self, held: Callable[[], list[str]], is_served: Callable[[str], bool]) -> None:  # noqa: B027
         """Give notice to the sessions of a worker that is about to stop, and wait until they have left or are due.
 
         This neither drains the node nor moves a session, because the worker may stop alone.
@@ -243,7 +243,7 @@ class Drain(DrainBase):
             await self._has_ended.wait()
 
     @override
-    async def send_away(self, served: Callable[[], list[str]], is_served: Callable[[str], bool]) -> None:
+    async def send_away(self, held: Callable[[], list[str]], is_served: Callable[[str], bool]) -> None:
         its_notices = Notices(
             self._runtime,
             self._notice_pace,
@@ -251,8 +251,12 @@ class Drain(DrainBase):
             left_s=partial(self._left_for_notices_s, self._end_of_a_stops_notices_ns()),
             is_called_off=lambda: not successors(self._runtime, without=self._runtime.node_id).weights,
         )
+
+        async def find_owed() -> list[str]:
+            return [one async for one in in_slices(held()) if is_served(one) and its_notices.is_owed(one)]
+
         try:
-            while owed := list(filter(its_notices.is_owed, served())):  # Its last calls may still open handles.
+            while owed := await find_owed():  # Its last calls may still open handles.
                 async for session_id in in_slices(owed):
                     its_notices.add(session_id)
                 async for _ in in_slices(owed):

@@ -353,10 +353,10 @@ class RemoteWorker(HandleHolder):
     async def send_clients_away(self) -> None:
         """Give each of the worker's handles its notice, and wait until all have ended or had their grace period."""
         self.leave()
-        await self._drain.send_away(self._served_sessions, self._serves)
+        await self._drain.send_away(self._held_sessions, self._serves)
 
-    def _served_sessions(self) -> list[str]:
-        return [handle.session_id for handle in self._handles.values() if self._serves(handle.session_id)]
+    def _held_sessions(self) -> list[str]:
+        return [handle.session_id for handle in self._handles.values()]
 
     def _serves(self, session_id: str) -> bool:
         entry = self.registry.index.live.get(session_id)

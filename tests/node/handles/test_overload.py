@@ -179,6 +179,18 @@ async def test_a_drain_and_a_stop_go_through_their_sessions_in_slices(cause, que
     assert asked.largest <= 12
 
 
+async def test_a_stopping_worker_has_its_sessions_listed_in_slices(monkeypatch):
+    monkeypatch.setattr(backlog, "SLICE_HANDLES_MAX", 4)
+    monkeypatch.setattr("raftstore.node.moves.notices.NOTICE_LOOKS_MAX", 4)
+    asked = Iterations()
+    async with servers(is_worker=True, on_notice=lambda handle, notice: None, notice_ms=100) as (server, _, _):
+        await logins(server, 40)
+        asked.count_calls(monkeypatch, RemoteWorker, "_serves")
+        await server.host.stop(drain=True)
+    assert len(asked) >= 40
+    assert asked.largest <= 12
+
+
 @pytest.mark.parametrize("cause", ["lost worker", "fence"])
 async def test_a_deadline_is_zero_while_release_events_are_still_to_come(cause, monkeypatch):
     monkeypatch.setattr(backlog, "SLICE_HANDLES_MAX", 4, raising=False)
