@@ -107,6 +107,58 @@ def test_a_check_that_blocks_is_reported_beside_a_short_timeout(gateway, lines, 
     assert gateway.check() == ""
 
 
+@pytest.mark.parametrize(
+    ("lines", "is_reported"),
+    [
+        ("keepalive 10 120", True),
+        ("keepalive 10 120\nkeepalive 2 10", False),
+        ("keepalive 10 60", False),  # The reference offers this.
+        ("keepalive 60 300", False),  # Somebody has chosen it, for example to spare the batteries of phones.
+        ('push "ping-restart 120"', False),
+    ],
+)
+def test_the_keepalive_of_the_sample_configuration_is_reported(gateway, lines, is_reported):
+    gateway.start(FILES + lines)
+    assert ["Write `keepalive 2 10`" in warning for warning in said(gateway, "warn")] == [True] * is_reported
+    assert gateway.check() == ""
+
+
+@pytest.mark.parametrize(
+    ("lines", "modes", "is_reported"),
+    [
+        ("", {}, True),
+        ("management-client-user root", {}, False),
+        ("management-client-group root", {}, False),
+        ("", {"socket": 0o770}, False),
+        ("", {".": 0o750}, False),
+    ],
+)
+def test_a_management_socket_that_any_user_can_use_is_reported(gateway, lines, modes, is_reported):
+    gateway.directory.chmod(0o755)
+    gateway.start(FILES + lines)
+    assert gateway.check() == ""
+    for name, mode in modes.items():
+        (gateway.directory / name).chmod(mode)
+    assert ["`management-client-user root`" in warning for warning in said(gateway, "warn")] == [True] * is_reported
+
+
+def test_an_open_management_socket_is_reported_until_openvpn_restarts(gateway):
+    """OpenVPN keeps the settings of that socket when it reloads."""
+    gateway.directory.chmod(0o755)
+    gateway.start(FILES)
+    assert said(gateway, "warn")
+    with (gateway.directory / "server.conf").open("a") as file:
+        file.write("management-client-user nobody\n")
+    os.kill(gateway.host.processes[-1].pid, signal.SIGHUP)
+    wait_until(lambda: (gateway.directory / "server.log").read_text().count("Sequence Completed") == 2)
+    assert gateway.check() == ""  # The hook is not that user, and still gets answers.
+    assert said(gateway, "warn")
+    gateway.host.processes[-1].kill()
+    (gateway.directory / "server.log").unlink()
+    gateway.start(f"{FILES}management-client-user root")
+    assert not said(gateway, "warn")
+
+
 DENIALS = {
     "no list": (FILES, {}, []),
     "empty list": (LISTED, {}, []),
