@@ -225,7 +225,8 @@ def without_the_machines_config(tmp_path_factory: pytest.TempPathFactory) -> Ite
     """Keep commands in this process from finding a real cluster. A command in another one must be given its file."""
     with pytest.MonkeyPatch.context() as patch:
         patch.delenv("RAFTSTORE_CONFIG", raising=False)
-        patch.setattr("raftstore.cli.paths.SYSTEM_CONFIG", tmp_path_factory.getbasetemp() / "etc" / "cluster.conf")
+        for module in ("raftstore.cli.paths", "raftstore.manage.installed_node"):
+            patch.setattr(f"{module}.SYSTEM_CONFIG", tmp_path_factory.getbasetemp() / "etc" / "cluster.conf")
         yield
 
 

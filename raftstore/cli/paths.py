@@ -7,10 +7,10 @@ from typing import Any
 import click
 
 from raftstore.errors import ConfigError
+from raftstore.manage.installed_node import SYSTEM_CONFIG
 from raftstore.system.text_files import absolute, expanded
 
 LOCAL_CONFIG = Path("cluster.conf")
-SYSTEM_CONFIG = Path("/etc/raftstore/cluster.conf")
 
 
 class TypedPath(click.Path):

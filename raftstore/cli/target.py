@@ -13,10 +13,11 @@ from click.core import ParameterSource
 
 from raftstore.cli.exits import OUTPUT
 from raftstore.cli.operator_copy import reminding_of_copy
-from raftstore.cli.paths import LOCAL_CONFIG, SYSTEM_CONFIG, TypedPath, check_was_found, default_config
+from raftstore.cli.paths import LOCAL_CONFIG, TypedPath, check_was_found, default_config
 from raftstore.cli.public_cas import hiding_public_cas
 from raftstore.config import STRATEGIES, ClusterConfig, NodeConfig
 from raftstore.manage.cluster import TIMEOUT_DEFAULT_S, Cluster
+from raftstore.manage.installed_node import SYSTEM_CONFIG
 from raftstore.system.text_files import expanded
 from raftstore.system.time_options import Duration
 

@@ -13,6 +13,7 @@ from raftstore.system.lazy_imports import import_name
 # such as `status/` for `raftstore status`. The other files are:
 #
 #   credentials.py, views.py              what a procedure presents to the nodes, and what they answer
+#   installed_node.py                     finds the socket of this machine's service
 #   new_cluster.py, data_directory.py     write the files of a new cluster
 #   cluster_map.py                        reads and changes the members and the shared settings
 #   maintenance.py, majority.py           move work off a node, and tell whether it may stop

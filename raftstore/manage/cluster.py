@@ -24,6 +24,7 @@ from raftstore.config import ClusterConfig, NodeConfig
 from raftstore.config.typed_values import refuse_empty
 from raftstore.errors import RaftstoreError
 from raftstore.manage.errors import CHECK_DNS, RENEW, USE_OWN_RELEASE, NoNodeAnswersError
+from raftstore.manage.installed_node import api_socket
 from raftstore.manage.starting import about_nat, runs_as_services, service_start
 from raftstore.manage.views import (
     NOT_IN_FILE,
@@ -179,16 +180,15 @@ class Cluster:
     def client(self, node: NodeConfig, timeout_s: float | None = None) -> raftstore.client.Client:
         """A client for that node. Raises TransportError if its API needs certificates that are missing or invalid."""
         timeout_s = self.timeout_s if timeout_s is None else timeout_s
-        api = node.api
-        if api.path is not None:
-            return raftstore.client.Client(f"unix:{api.path}", timeout_s=timeout_s, node_id=node.id)
+        if (socket := api_socket(self.config, node)) is not None:
+            return raftstore.client.Client(f"unix:{socket}", timeout_s=timeout_s, node_id=node.id)
         from raftstore.transport.certs import read_revoked  # a Unix socket does not need this import
 
         revoked = read_revoked(self.config.ca_path)
         local = self._local_endpoint(node)
         tls = self._credentials.context()
         return raftstore.client.Client(
-            f"https://{api.address}", tls, timeout_s, node_id=node.id, revoked=revoked, local_endpoint=local
+            f"https://{node.api.address}", tls, timeout_s, node_id=node.id, revoked=revoked, local_endpoint=local
         )
 
     def _local_endpoint(self, node: NodeConfig) -> str | None:
@@ -227,7 +227,7 @@ class Cluster:
             if isinstance(problem.__cause__ or problem.__context__, TimeoutError):
                 return TimedOut(reason + WAITS_LONGER)
             if node.api.path is not None and isinstance(problem, Unreachable):
-                return Unanswered(f"{reason} at the socket {node.api.path}")
+                return Unanswered(f"{reason} at the socket {api_socket(self.config, node)}")
             return Unanswered(reason, certificate_expired=isinstance(problem, CertificateEnded))
         return TooOld(f"it runs a release before {OLDEST_SUPPORTED}") if _is_too_old(status) else status
 
