@@ -25,6 +25,13 @@ def service_start(node_id: str) -> str:
     return f"systemctl start raftstore@{node_id}"
 
 
+def about_first_start(config: ClusterConfig) -> str:
+    """Return the step that is most likely missing if the nodes of a new cluster do not answer."""
+    if runs_as_services(config):
+        return "If a node is not installed yet, run `raftstore install` with its bundle on its machine"
+    return "If a node is not running yet, start it with `raftstore run`"
+
+
 def about_nat(nodes: Iterable[NodeConfig]) -> str:
     """Return advice for those of these silent nodes that have `bind` but no `api_bind`, or an empty string."""
     names = [n.id for n in nodes if n.bind.host != n.peer.host and n.api.kind == "tcp" and n.api_bind is None]

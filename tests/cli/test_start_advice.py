@@ -1,5 +1,7 @@
 """The advice to start a node suits the cluster: a service on its own machine."""
 
+import subprocess
+
 import pytest
 
 from raftstore.config import ClusterConfig
@@ -30,7 +32,7 @@ def test_nodes_with_their_own_machines_are_started_as_services(path):
     ("more", "command"),
     [
         ({"strategy": "sticky"}, "systemctl start raftstore@vpn-3"),
-        ({"peers": [peer_status("vpn-3", connected=False, voter=False)]}, "sudo raftstore install vpn-3.bundle"),
+        ({"peers": [peer_status("vpn-3", connected=False, voter=False)]}, "raftstore install vpn-3.bundle"),
     ],
 )
 def test_the_verdict_does_not_start_an_installed_node_by_hand(path, more, command):
@@ -38,3 +40,24 @@ def test_the_verdict_does_not_start_an_installed_node_by_hand(path, more, comman
     status = FakeNode().status() | {"nodes": []} | more
     views = {"vpn-1": status, "vpn-3": Unanswered("Connection refused")}
     assert verdict(views, ClusterConfig.load(path)).command == command
+
+
+@pytest.mark.parametrize(("text", "command"), [(SPREAD, "`raftstore install`"), (CONFIG, "`raftstore run`")])
+def test_a_bootstrap_names_the_missing_step_before_it_waits(path, text, command):
+    path.write_text(text)
+    first = cli("bootstrap", "--timeout", "1", "--config", str(path)).stderr.splitlines()[0]
+    assert first.startswith("Waiting for vpn-1, vpn-2, vpn-3 to start.") and command in first
+
+
+@pytest.mark.parametrize("has_sudo", [True, False])
+def test_the_printed_installation_uses_sudo_only_where_it_exists(tmp_path, has_sudo):
+    printed = cli("init", str(tmp_path / "gw"), "--nodes", "1", "--host", "192.0.2.1").stdout
+    [command] = [line for line in printed.splitlines() if line.startswith("  ssh ")]
+    programs = {"ssh": 'shift; exec /bin/sh -c "$*"', "raftstore": 'read -r line && echo raftstore "$@"'}
+    if has_sudo:
+        programs["sudo"] = 'printf "sudo "; exec "$@"'
+    for name, script in programs.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / name).chmod(0o755)
+    ran = subprocess.check_output(["/bin/sh", "-c", command], env={"PATH": str(tmp_path)}, text=True)
+    assert ran == ("sudo raftstore install -\n" if has_sudo else "raftstore install -\n")

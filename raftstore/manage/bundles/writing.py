@@ -43,9 +43,12 @@ def bundle_path(config: ClusterConfig, node_id: str) -> Path:
 
 
 def how_to_install(config: ClusterConfig, node_id: str) -> str:
-    """Return the command that copies a node's bundle to its machine and installs it."""
+    """Return the command that copies a node's bundle to its machine and installs it.
+
+    That machine decides whether to use `sudo`, because other users need it, and one with only root may lack it.
+    """
     path = quoted(bundle_path(config, node_id))
-    return f"ssh {quoted(config.node(node_id).peer.host)} sudo raftstore install - < {path}"
+    return f"ssh {quoted(config.node(node_id).peer.host)} '$(command -v sudo)' raftstore install - < {path}"
 
 
 @copying()

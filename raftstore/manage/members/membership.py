@@ -28,6 +28,7 @@ from raftstore.manage.members import changed_node, node_files
 from raftstore.manage.members.catching_up import wait_for_vote
 from raftstore.manage.members.removal import probe, take_out
 from raftstore.manage.progress import Progress, reporting, silent
+from raftstore.manage.starting import about_first_start
 from raftstore.manage.views import Unanswered, Views, answers, best_of, lag_of, lease_of
 from raftstore.manage.wireguard.hosts import check_no_client_covers
 from raftstore.members import LEARNER, VOTER, ClusterMap, Member, addressed
@@ -111,7 +112,7 @@ async def _wait_for_founders(cluster: Cluster, progress: Progress) -> None:
         if left_s <= 0 or not (missing := _missing_founders(cluster, views)):
             return
         if missing != reported:
-            progress(f"Waiting for {', '.join(missing)} to start.")
+            progress(f"Waiting for {', '.join(missing)} to start. {about_first_start(cluster.config)}.")
             reported = missing
         await asyncio.sleep(min(FOUNDERS_POLL_S, left_s))
 

@@ -517,8 +517,8 @@ def _needs_start(row: Row, *, as_service: bool) -> Problem:
         return Problem(Cause.NODE_AWAY, sentence, start)
     sentence = f"{row.node} was added and never started"
     if as_service:
-        install = f"sudo raftstore install {row.node}.bundle"
-        return Problem(Cause.NODE_AWAY, f"{sentence}. Copy its bundle to its machine, and run this there", install)
+        advice = "Copy its bundle to its machine, and run this there as root"
+        return Problem(Cause.NODE_AWAY, f"{sentence}. {advice}", f"raftstore install {row.node}.bundle")
     return Problem(Cause.NODE_AWAY, f"{sentence}. Run this on its machine", start)
 
 
