@@ -13,6 +13,11 @@ from tests.support.statuses import lease_status
 
 FAULT = "/etc/raftstore/server.key is not the key that 3 clients of 3 expect; copy the right file, and restart it"
 UNFIT = {"clients": {}, "fitness": "unable", "trouble": FAULT}
+JUST_STARTED = "the gateway has just started, and is not ready yet"
+NOT_KNOWN = "the others do not know yet that it is healthy"
+# A gateway that starts goes through these two states.
+WAITING = UNFIT | {"trouble": JUST_STARTED, "ready": False, "not_ready": JUST_STARTED}
+UNREPORTED = {"clients": {}, "fitness": "healthy", "trouble": None, "ready": False, "not_ready": NOT_KNOWN}
 
 
 def status_with(cluster, *extras):
@@ -37,14 +42,22 @@ def test_the_verdict_has_the_full_fault_and_no_remark_repeats_it(cluster, gatewa
     assert text.count(FAULT) == 1
 
 
-def test_gateways_that_are_starting_are_not_called_unhealthy(cluster):
-    why = "the gateway has just started, and is not ready yet"
-    gateway = UNFIT | {"trouble": why, "ready": False, "not_ready": why}
-    text = status_with(cluster, gateway, gateway, {"is_witness": True})
+@pytest.mark.parametrize("gateways", [(WAITING, WAITING), (UNREPORTED, WAITING), (UNREPORTED, UNREPORTED)])
+def test_gateways_that_are_starting_are_not_called_unhealthy(cluster, gateways):
+    text = status_with(cluster, *gateways, {"is_witness": True})
     assert text.endswith(
         "\n\nThe gateways are still starting, so the VPN may not be up yet. Check again in a few seconds.\n"
     )
     assert cluster.run("status").exit_code == 6
+
+
+@pytest.mark.parametrize(
+    "faulty",
+    [UNFIT | {"ready": False, "not_ready": FAULT}, UNREPORTED | {"not_ready": f"{NOT_KNOWN} (the disk is full)"}],
+)
+def test_a_starting_gateway_does_not_hide_the_fault_of_another(cluster, faulty):
+    text = status_with(cluster, UNREPORTED, faulty, {"is_witness": True})
+    assert "The VPN may be down" in text and faulty["not_ready"] in text
 
 
 def test_a_problem_reported_by_several_nodes_takes_one_line(cluster):

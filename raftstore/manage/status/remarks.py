@@ -12,7 +12,6 @@ from raftstore.manage.status.levels import about_levels
 from raftstore.manage.status.timing import remarks_on_timing
 from raftstore.manage.status.traffic import about_traffic
 from raftstore.manage.status.verdict import (
-    JUST_STARTED,
     STILL_STARTING,
     about_absent_since_restore,
     about_stranded_nodes,
@@ -20,6 +19,7 @@ from raftstore.manage.status.verdict import (
     at_removed_nodes,
     due_certificates,
     duplicate_nodes,
+    is_part_of_start,
     may_drop_packets,
     missing_standby,
     not_rejoined,
@@ -159,7 +159,7 @@ def _about_faults(views: Views, members: list[str], verdict_text: str, *, has_ma
 def _is_in_verdict(text: str, name: str, status: Status, verdict_text: str) -> bool:
     """Whether the verdict already reports this fault of this node. A warning may end with the gateway's fault."""
     if verdict_text == STILL_STARTING:
-        return text.startswith(JUST_STARTED)
+        return is_part_of_start(text)
     trouble = status.get("trouble")
     fault = trouble if trouble and text.endswith(trouble) else text
     return verdict_text.endswith(fault.rstrip(".")) and name in verdict_text.replace(",", "").split()

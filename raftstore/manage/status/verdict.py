@@ -58,6 +58,7 @@ from raftstore.system.wording import are_drained, counted, listed, sessions_wait
 STEPS_BEHIND_TUNNEL: tuple[ProbeStep, ...] = ("forwarding", "return_path")
 ROTATE_CA = "raftstore cert rotate-ca"
 JUST_STARTED = "the gateway has just started"  # the start of the reason that such a gateway gives
+NOT_REPORTED_YET = "the others do not know yet that it is healthy"  # its next reason. A failed report lengthens it.
 RULE_OUT_SLOWNESS = "rule out a slow network with a longer --timeout"
 STILL_STARTING = "The gateways are still starting, so the VPN may not be up yet. Check again in a few seconds"
 
@@ -376,7 +377,7 @@ def _outages(views: Views) -> Iterator[Problem]:
         reasons = {name: in_words(full_reason(gateways[name], answered[name])) for name in on_duty}
         reason = reasons[on_duty[0]]
         why = f"At {listed(name for name in on_duty if reasons[name] == reason)}, {reason}".rstrip(".")
-        are_starting = all(reasons.get(name, "").startswith(JUST_STARTED) for name in gateways)
+        are_starting = all(is_part_of_start(reasons.get(name, "")) for name in gateways)
         sentence = STILL_STARTING if are_starting else f"The VPN may be down, because no gateway is healthy. {why}"
         yield Problem(Cause.NO_GATEWAY_FIT, sentence)
     else:
@@ -384,6 +385,11 @@ def _outages(views: Views) -> Iterator[Problem]:
     yield from (Problem(Cause.CONNTRACK_FULL, sentence) for sentence in about_full_owners(views))
     if unanswered := about_unanswered_clients(views):
         yield Problem(Cause.CLIENTS_UNANSWERED, unanswered)
+
+
+def is_part_of_start(reason: str) -> bool:
+    """Whether every gateway gives this reason for not serving while it starts."""
+    return reason.startswith(JUST_STARTED) or reason == NOT_REPORTED_YET
 
 
 def _failing_holders(statuses: Mapping[str, Status], gateways: Mapping[str, Takeover]) -> Iterator[Problem]:
