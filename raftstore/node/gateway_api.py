@@ -550,6 +550,7 @@ class Reporter:
                 report = report._replace(clients=self._clients_sum, released_ms=self._released_ms(previous))
             report = report.fitted()
             if report == previous:
+                self.why_unpublished = ""
                 return
             try:
                 await self._write(report)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftstore import Binding, local_cluster
+from raftstore import Binding, Reason, Rejected, local_cluster
 from raftstore.node.gateway_api import Fitness, GatewayApi, GatewayReport
 from raftstore.testing.waiting import until
 from tests.support.data_path import TIMING, end, write_reserved
@@ -37,6 +37,22 @@ async def test_the_report_of_a_previous_process_does_not_count():
         await report.publish(has_gate=False, fitness=Fitness.HEALTHY)
         assert report.is_known(has_gate=False)
         assert GatewayReport.read(node.table(), "vpn-1").well_since_ms > former.well_since_ms
+
+
+async def test_the_reason_for_a_failed_report_lasts_only_until_one_succeeds(monkeypatch):
+    """Gateways that start together get in each other's way. `status` would take that old reason for a fault."""
+
+    async def refuse(report):
+        raise Rejected(Reason.VERSION_MISMATCH)
+
+    async with local_cluster(1) as nodes:
+        report = GatewayApi(nodes["vpn-1"]).report
+        with monkeypatch.context() as patch:
+            patch.setattr(report, "_write", refuse)
+            await report.publish(has_gate=False, fitness=Fitness.HEALTHY)
+        assert report.why_unpublished
+        await report.publish(has_gate=False, fitness=Fitness.HEALTHY)
+        assert not report.why_unpublished
 
 
 async def test_a_gateway_reports_a_release_only_after_a_check_under_a_later_lease():
