@@ -143,7 +143,7 @@ def test_a_new_member_gets_its_files_where_the_ca_is(tmp_path: Path) -> None:
     file = tmp_path / "cluster.conf"
     target = Target(file)
     steps = prepare(target, Member("vpn-4", "10.0.0.4:7410"))
-    assert f"ssh 10.0.0.4 '$(command -v sudo)' raftstore install - < {tmp_path}/vpn-4.bundle" in steps
+    assert f"ssh 10.0.0.4 env '$(command -v sudo)' raftstore install - < {tmp_path}/vpn-4.bundle" in steps
     written = {path: path.read_bytes() for path in tmp_path.iterdir()}
     config = ClusterConfig.load(file)
     assert str(config.node("vpn-4").api) == "tcp:10.0.0.4:7510"

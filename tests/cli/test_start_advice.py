@@ -1,5 +1,6 @@
 """The advice to start a node suits the cluster: a service on its own machine."""
 
+import shutil
 import subprocess
 
 import pytest
@@ -59,5 +60,6 @@ def test_the_printed_installation_uses_sudo_only_where_it_exists(tmp_path, has_s
     for name, script in programs.items():
         (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
         (tmp_path / name).chmod(0o755)
+    (tmp_path / "env").symlink_to(shutil.which("env"))
     ran = subprocess.check_output(["/bin/sh", "-c", command], env={"PATH": str(tmp_path)}, text=True)
     assert ran == ("sudo raftstore install -\n" if has_sudo else "raftstore install -\n")

@@ -291,7 +291,7 @@ def test_init_creates_gateways_with_one_key(tmp_path: Path) -> None:
     ranges = ["--clients", "10.0.0.128/25", "--clients", "fd00::8:0/112", "--network", "10.0.0.0/24"]
     result = cli("init", str(tmp_path), "--wireguard", *hosts, "--address", "198.51.100.10", *ranges)
     assert result.exit_code == 0, result.output
-    assert f"ssh 10.0.0.2 '$(command -v sudo)' raftstore install - < {tmp_path}/vpn-2.bundle" in result.stdout
+    assert f"ssh 10.0.0.2 env '$(command -v sudo)' raftstore install - < {tmp_path}/vpn-2.bundle" in result.stdout
     assert f"raftstore bootstrap --config {tmp_path}/cluster.conf" in result.stdout
     config = ClusterConfig.load(tmp_path / "cluster.conf")
     assert [(n.id, str(n.peer), n.role, n.weight) for n in config.nodes] == [

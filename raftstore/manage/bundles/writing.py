@@ -46,9 +46,10 @@ def how_to_install(config: ClusterConfig, node_id: str) -> str:
     """Return the command that copies a node's bundle to its machine and installs it.
 
     That machine decides whether to use `sudo`, because other users need it, and one with only root may lack it.
+    `env` comes first because fish, as a login shell, refuses a command that begins with a substitution.
     """
     path = quoted(bundle_path(config, node_id))
-    return f"ssh {quoted(config.node(node_id).peer.host)} '$(command -v sudo)' raftstore install - < {path}"
+    return f"ssh {quoted(config.node(node_id).peer.host)} env '$(command -v sudo)' raftstore install - < {path}"
 
 
 @copying()
