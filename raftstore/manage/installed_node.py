@@ -18,7 +18,8 @@ def api_socket(config: ClusterConfig, node: NodeConfig) -> Path | None:
     """Return the Unix socket of a node's API, or None if it uses a TCP port.
 
     That is the path in `config`, unless nothing is there and the same node is installed. It is the same if its id, its
-    address and its CA are. Do not keep the result, because the node may be installed while a command waits for it.
+    address and its CA are, and `config` names no other data for it. Do not keep the result, because the node may be
+    installed while a command waits for it.
     """
     path = node.api.path
     if path is None or os.path.lexists(path):
@@ -26,7 +27,9 @@ def api_socket(config: ClusterConfig, node: NodeConfig) -> Path | None:
     with suppress(RaftstoreError, OSError):  # Nothing is installed, or this user may not read it.
         installed = ClusterConfig.load(SYSTEM_CONFIG)
         twin = installed.node(node.id)
-        if twin.api.path not in (None, path) and twin.peer == node.peer and _share_a_ca(config, installed):
+        has_other_data = twin.data_dir != node.data_dir and any(node.data_dir.glob("*"))
+        may_be_same = twin.peer == node.peer and not has_other_data
+        if twin.api.path not in (None, path) and may_be_same and _share_a_ca(config, installed):
             return twin.api.path
     return path
 

@@ -89,3 +89,12 @@ async def test_a_copy_with_another_address_does_not_reach_the_installed_node(pat
     await start(path.with_name("vpn-1.bundle"))
     path.write_text(path.read_text().replace(PEER, "192.0.2.2"))
     assert await answering(Cluster(path)) is None
+
+
+async def test_a_copy_with_data_of_its_own_does_not_reach_the_installed_node(path, start):
+    """Its own node is only stopped, and a command that is meant for it must not change the installed one."""
+    await start(path.with_name("vpn-1.bundle"))
+    data_dir = ClusterConfig.load(path).node("vpn-1").data_dir
+    data_dir.mkdir(parents=True, exist_ok=True)
+    (data_dir / "restored").touch()
+    assert await answering(Cluster(path)) is None
