@@ -27,11 +27,17 @@ def api_socket(config: ClusterConfig, node: NodeConfig) -> Path | None:
     with suppress(RaftstoreError, OSError):  # Nothing is installed, or this user may not read it.
         installed = ClusterConfig.load(SYSTEM_CONFIG)
         twin = installed.node(node.id)
-        has_other_data = twin.data_dir != node.data_dir and any(node.data_dir.glob("*"))
-        may_be_same = twin.peer == node.peer and not has_other_data
-        if twin.api.path not in (None, path) and may_be_same and _share_a_ca(config, installed):
+        if twin.api.path not in (None, path) and _may_be_same(node, twin) and _share_a_ca(config, installed):
             return twin.api.path
     return path
+
+
+def _may_be_same(node: NodeConfig, twin: NodeConfig) -> bool:
+    """A copy in which the node has run, or was restored, has a node of its own."""
+    from raftstore.storage import identity  # Commands rarely need the storage.
+
+    has_other_data = twin.data_dir != node.data_dir and (node.data_dir / identity.FILE_NAME).exists()
+    return twin.peer == node.peer and not has_other_data
 
 
 def _share_a_ca(one: ClusterConfig, other: ClusterConfig) -> bool:

@@ -10,6 +10,7 @@ from raftstore.install import read_bundle
 from raftstore.manage import Cluster
 from raftstore.manage.views import Unanswered
 from raftstore.node.http.server import AdminServer
+from raftstore.storage import identity
 from tests.support.fake_cluster import cli
 from tests.support.fake_node import FakeNode
 
@@ -95,6 +96,5 @@ async def test_a_copy_with_data_of_its_own_does_not_reach_the_installed_node(pat
     """Its own node is only stopped, and a command that is meant for it must not change the installed one."""
     await start(path.with_name("vpn-1.bundle"))
     data_dir = ClusterConfig.load(path).node("vpn-1").data_dir
-    data_dir.mkdir(parents=True, exist_ok=True)
-    (data_dir / "restored").touch()
+    (data_dir / identity.FILE_NAME).touch()
     assert await answering(Cluster(path)) is None
