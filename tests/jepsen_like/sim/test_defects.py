@@ -8,7 +8,7 @@ import pytest
 
 from jepsen_like.sim import patching
 from jepsen_like.sim.detection.findings import FINDINGS, WORDS
-from jepsen_like.sim.detection.replay import replay, share_of
+from jepsen_like.sim.detection.replay import replay, replay_all, share_of
 from jepsen_like.sim.mutants import MUTANTS, SUBJECTS
 from jepsen_like.sim.patching import attribute, edit, several
 from jepsen_like.sim.schedules import SCHEDULES
@@ -110,3 +110,22 @@ def test_a_run_that_fails_for_another_reason_finds_nothing(monkeypatch, check, p
     result = replay("vote-given-twice")
     assert not result.check
     assert problem in result.problem
+
+
+@pytest.mark.plain
+def test_only_equal_runs_share_their_pass_without_a_defect(monkeypatch):
+    directed = []
+
+    def fails_for(run, reason):
+        directed.append(reason)
+        run.world.violation("leaders", reason)
+
+    usual, other = (functools.partial(fails_for, reason=reason) for reason in ("usual reason", "other reason"))
+    names = [name for name in SCHEDULES if name not in WORDS][:3]
+    for name, direct in zip(names, [usual, other, usual], strict=True):
+        monkeypatch.setitem(SCHEDULES, name, Schedule(quiet_plan(), direct))
+        monkeypatch.setitem(MUTANTS, name, MUTANTS[name]._replace(noticed_by="leaders"))
+    problems = {result.mutant: result.problem for result in replay_all(names, jobs=1)}
+    assert ["other reason" in problems[name] for name in names] == [False, True, False]
+    assert all("also fails without the defect" in problem for problem in problems.values())
+    assert (directed.count("usual reason"), directed.count("other reason")) == (3, 2)
