@@ -5,6 +5,7 @@ belong to a step of .ci/deep, by their folder. So do the cases with the marker `
 """
 
 import functools
+from pathlib import Path
 
 import pytest
 
@@ -54,7 +55,8 @@ ON_THE_REAL_CLOCK = {
     "example-tests": ["examples/"],
     "jepsen-tests": ["jepsen_like/"],
 }
-PARTS = [QUICK, VIRTUAL_CLOCK, VARIANTS, REAL_CLOCK, *ON_ANY_CLOCK, *ON_THE_REAL_CLOCK]
+IN_ANY_FOLDER = [QUICK, VIRTUAL_CLOCK, VARIANTS]
+PARTS = [*IN_ANY_FOLDER, REAL_CLOCK, *ON_ANY_CLOCK, *ON_THE_REAL_CLOCK]
 
 
 @functools.cache
@@ -88,7 +90,7 @@ def files_of(part: str) -> list[str]:
     """Return the files that can have tests of this part. Every process imports every file that it collects."""
     if part == REAL_CLOCK:
         return sorted({entry.partition("::")[0] for entry in listed()})
-    if part in (QUICK, VIRTUAL_CLOCK, VARIANTS):
+    if part in IN_ANY_FOLDER:
         return [file for file in all_files() if not look_up(ON_ANY_CLOCK, file)]
     beginnings = tuple(f"tests/{name.partition('::')[0]}" for name in (ON_ANY_CLOCK | ON_THE_REAL_CLOCK)[part])
     return [file for file in all_files() if file.startswith(beginnings)]
@@ -104,9 +106,17 @@ def takes_whole_part(config: pytest.Config) -> bool:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_sessionstart(session: pytest.Session) -> None:
+    """Name the files of a small part only. For each named file, pytest goes through its whole folder again."""
     config = session.config
     if takes_whole_part(config):
-        config.args = [str(ROOT / file) for file in files_of(config.getoption("part"))]
+        part = config.getoption("part")
+        config.args = [str(ROOT / path) for path in (["tests"] if part in IN_ANY_FOLDER else files_of(part))]
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    if takes_whole_part(config) and config.getoption("part") in IN_ANY_FOLDER:
+        return bool(look_up(ON_ANY_CLOCK, collection_path.relative_to(ROOT).as_posix())) or None
+    return None
 
 
 @pytest.hookimpl(tryfirst=True)  # before -k leaves tests out
