@@ -128,6 +128,10 @@ def answered(*, is_after_the_next_handle):
     return stage.wait()
 
 
+def failed_write(at_ms=NOW_MS + 1, *, reason="REQUEST_EXPIRED", node="n1", key="s"):
+    return at(at_ms, "fail", "set_value", node=node, key=key, value={"reason": reason})
+
+
 def fault(kind):
     return at(5, "info", "fault", value={"kind": kind, "detail": "s at n1"})
 
@@ -171,6 +175,17 @@ BORDERS = [
         "max(value.held_since, value.server.troubled_until) < since - SILENCE_NS",
         inside=held_by_a_worker(troubled_until=NOW + 1),
         outside=[held_by_a_worker(troubled_until=NOW)],
+    ),
+    Border(
+        ValueLedger._is_due,
+        "self._expired_at.get((node.node_id, value.session_id), 0) >= since",
+        inside=held(failed_write()),
+        outside=[
+            held(failed_write(NOW_MS)),
+            held(failed_write(reason="VERSION_MISMATCH")),
+            held(failed_write(node="n2")),
+            held(failed_write(key="other")),
+        ],
     ),
     Border(
         ValueLedger._is_due,

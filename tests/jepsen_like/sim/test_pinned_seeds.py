@@ -86,7 +86,7 @@ FALSE_ALARMS = {
     "write-heavy-host": (733000368, 843231059),
     "write-heavy-workers": (732000212, 841231010, 842231015, 844231016, 759627271),
     "awkward-workers": (812189, 812191, 8200025, 8200039, 8200230, 8200236, 8300127),
-    "awkward-host": (8200104, 8200124, 15798010),
+    "awkward-host": (8200104, 8200124, 15798010, 356021008),
     "workers-and-stalls": (791231289,),
     "workers-and-clones": (733000008,),
     "workers-and-claims": (760000071,),
