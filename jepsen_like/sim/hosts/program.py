@@ -110,6 +110,7 @@ class Server(ABC):
         self.send_client: Callable[[str, str, Random], None] = lambda *_: None  # gets a session's id, and a node's
         self.failed_releases: set[str] = set()  # the sessions whose release it has vetoed, until one succeeds
         self.arrivals: Counter[str] = Counter()  # how often `on_arrival` has got each session
+        self.planned_vetoes: Counter[str] = Counter()  # how often its release was meant to fail, and to keep it here
         self.hangs_until = 0  # when its last `on_release` that hangs would end
         self._database = asyncio.Lock()  # stands for a connection that the releases share
         self._interrupted: dict[object, bool] = {}  # the tasks that it has canceled, and whether a callback has noticed
@@ -304,6 +305,8 @@ class Server(ABC):
             self.bad_releases -= 1
             chance = 0.0 if self.bad_releases % 2 else RELEASE_FAILS
         slow_s = 0 if self._world.is_ending else slow_release_s(self._world.plan, handle.session_id)
+        if chance < 2 * RELEASE_FAILS and self.options.release_veto:
+            self.planned_vetoes[handle.session_id] += 1
         try:
             await self._work(10 if chance < RELEASE_FAILS else slow_s or rng.choice(RELEASE_S))
             if chance < 2 * RELEASE_FAILS:

@@ -4,7 +4,8 @@ In each wave, most clients reconnect to one worker at once. That worker or its n
 the clients. Nothing else goes wrong, so the `overload` check accepts no other excuse. It fails in these cases:
 
 - A worker loses its deadline, although the wave has struck neither it nor its node.
-- A client is not served within 40 s, or a session arrives more than three times after one fault.
+- A client is not served within 40 s, or a session arrives more than three times after one fault. Each release that the
+  simulator has made fail allows one more arrival.
 
 A node's event loop is busy for each handle that it opens or ends, and for each call of a worker that it starts. A
 worker's application is busy for each callback, while its connection keeps running. 48 clients stand in for thousands:
@@ -179,10 +180,11 @@ class OverloadLoad(WorkerLoad):
         Allowed by `SessionHost.__init__`: "It receives a new handle, with the client's last binding, for each session
         that is moved here, is taken over, or is still here after an outage, a restart or a failed move."
         """
-        began, before = self.world.scheduler.now, self._arrivals()
+        began, before, vetoed_before = self.world.scheduler.now, self._arrivals(), self._planned_vetoes()
         while count := missing():
-            for session_id, times in (self._arrivals() - before).most_common(1):
-                if times > ARRIVALS_MAX:
+            vetoes = self._planned_vetoes() - vetoed_before
+            for session_id, times in (self._arrivals() - before).items():
+                if times > ARRIVALS_MAX + vetoes[session_id]:
                     self.world.violation("overload", f"arrivals do not settle: {session_id} has arrived {times} times")
             if self.world.scheduler.now - began > SETTLE_MAX_NS:
                 self.world.violation("overload", f"arrivals do not settle: {count} clients wait since {began}")
@@ -190,3 +192,6 @@ class OverloadLoad(WorkerLoad):
 
     def _arrivals(self) -> Counter[str]:
         return sum((one.arrivals for workers in self._workers.values() for one in workers), Counter())
+
+    def _planned_vetoes(self) -> Counter[str]:
+        return sum((one.planned_vetoes for workers in self._workers.values() for one in workers), Counter())

@@ -151,9 +151,10 @@ def lapsed_in_a_wave(name):
 
 
 @case
-def arrived(times):
+def arrived(times, **vetoes):
     counts = iter([Counter(s=10), Counter(s=10 + times)])
-    load = Fake(world=FakeWorld(), _arrivals=lambda: next(counts))
+    vetoed = iter([Counter(s=5), Counter(s=5) + Counter(vetoes)])
+    load = Fake(world=FakeWorld(), _arrivals=lambda: next(counts), _planned_vetoes=lambda: next(vetoed))
     next(OverloadLoad._settle(load, returning(1)))
     return load.world.violations
 
@@ -184,10 +185,10 @@ OVERLOAD = [
     ),
     Border(
         OverloadLoad._settle,
-        "times > ARRIVALS_MAX",
+        "times > ARRIVALS_MAX + vetoes[session_id]",
         quoting="It receives a new handle",
-        inside=arrived(3),
-        outside=[arrived(4)],
+        inside=arrived(5, s=2),
+        outside=[arrived(4), arrived(6, s=2), arrived(4, other=1)],
     ),
     Border(
         OverloadLoad._bring_back_the_ended,

@@ -26,6 +26,7 @@ OPTIONS = {
     "awkward-host": Options(extras=("host",)),
     "awkward-workers": Options(extras=("workers",)),
     "claims": Options(extras=("claims",)),
+    "awkward-overload": Options(extras=("overload",)),
     "awkward-claims": Options(extras=("host", "claims")),
     "ends": Options(extras=("ends",)),
     "workers-and-ends": Options(extras=("workers", "ends")),
@@ -43,7 +44,14 @@ LEFT_OUT = {
     "varied-workers": "with_heavy_writes",
 }
 # All other kinds have failed without these clients.
-WITH_AWKWARD_CLIENTS = ("ends", "workers-and-ends", "awkward-host", "awkward-workers", "awkward-claims")
+WITH_AWKWARD_CLIENTS = (
+    "ends",
+    "workers-and-ends",
+    "awkward-host",
+    "awkward-workers",
+    "awkward-overload",
+    "awkward-claims",
+)
 # The kind of run, its seed, and the fault that it guards against.
 PRODUCT_FAULTS = (
     ("mix", 151890350, "A lease with the default terms let a new cluster have two owners."),
@@ -80,6 +88,7 @@ FALSE_ALARMS = {
     ),
     "host": (192485482, 540000302, 612290220, 612290401, 774092261),
     "overload": (2, 640000212),
+    "awkward-overload": (943673307,),
     "host-stalls": (196273622,),
     "workers": (570083, 570105, 571000),
     "varied-workers": (710000154, 710000163, 710000205, 710000325, 710000326),
