@@ -102,3 +102,20 @@ async def test_a_session_without_a_value_is_compared_too(is_worker):
         assert await refusal_of(rotate(server, verified, counter=2)) is Reason.VERSION_MISMATCH
         with pytest.raises(InvalidArgument, match="if_unchanged"):
             await server.reconnect(counter=2, if_unchanged="no")
+
+
+@pytest.mark.parametrize("last_value", [b"last", b"first"], ids=["new", "stored"])
+@both_hosts
+async def test_a_save_that_waits_for_a_close_never_replaces_the_last_value(is_worker, last_value):
+    """The hand-over takes the value past the handle's waiting saves, and the owner then keeps the session."""
+    async with servers(is_worker=is_worker, on_release=lambda handle: last_value) as (old, new, _):
+        handle = await old.login(value=b"secret")
+        verified = await new.host.get("alice")
+        with held(old, ops.set_value) as commits:
+            calls = [asyncio.create_task(call) for call in (handle.save(b"first"), handle.save(b"second"))]
+            await commits.wait()
+            calls += [asyncio.create_task(call) for call in (handle.close(), rotate(new, verified))]
+            await asyncio.sleep(0.1)
+        await asyncio.gather(*calls, return_exceptions=True)
+        await asyncio.sleep(1)
+        assert (await new.host.get("alice")).value == last_value
