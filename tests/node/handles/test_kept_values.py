@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import logging
+import threading
 from contextlib import asynccontextmanager
 
 import pytest
@@ -266,3 +267,38 @@ async def test_the_summary_counts_the_values_as_lost_if_the_disk_fails(monkeypat
     async with after_a_lone_stop(NAMES):
         pass
     assert "It lost 10 last values" in caplog.text and "keeping the unsaved last values failed" in caplog.text
+
+
+@both_hosts
+async def test_a_save_that_waits_for_a_logout_does_not_void_the_kept_value(is_worker):
+    """The write before it is decided while the node writes its file."""
+    async with servers(on_release=lambda handle: b"last", is_worker=is_worker) as (server, _, _):
+        handle = await server.login(value=b"secret")
+        kept_values = server.node._runtime.kept_values
+        keep, is_writing, may_finish = kept_values.keep, threading.Event(), threading.Event()
+
+        async def keep_slowly(values):
+            if values:
+                is_writing.set()
+                await until(may_finish.is_set)
+            return await keep(values)
+
+        kept_values.keep = keep_slowly
+        with held(server, ops.set_value, ops.terminate) as commits:
+            calls = [handle.save(value, timeout_ms=PATIENCE_MS) for value in (b"first", b"second")]
+            calls = [asyncio.create_task(call) for call in calls]
+            await commits.wait()
+            calls.append(asyncio.create_task(handle.logout(timeout_ms=PATIENCE_MS)))
+            await until(lambda: not handle)
+            calls.append(asyncio.create_task(server.node.stop()))
+            await until(is_writing.is_set)
+            await commits.refuse()
+            await asyncio.sleep(0.5)
+            if commits.tickets and commits.tickets[0].request.op is ops.set_value:
+                await commits.let_through()
+            may_finish.set()
+            await asyncio.gather(*calls, return_exceptions=True)
+            commits.tickets.clear()
+        async with restarted(server) as again:
+            await until(lambda: not file_of(server).exists())
+            assert (await again.host.get("alice")).value == b"last"
