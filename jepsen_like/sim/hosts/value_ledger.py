@@ -80,7 +80,7 @@ class ValueLedger:
         self._on_disk: list[LastValue] = []
         self._events: defaultdict[str, list[Event]] = defaultdict(list)  # by session
         self._events_read = 0
-        self._expired_at: dict[tuple[str, str], int] = {}  # when a node's write to a session has last come too late
+        self._expired_at: defaultdict[tuple[str, str], list[int]] = defaultdict(list)  # by node and session
         self._named_at: dict[tuple[Life, str], int] = {}  # when a process has last warned of a session's value
         self._counted: Counter[Life] = Counter()  # how many more values the warnings of a process cover
         self._keeps_until: dict[Life, int] = {}  # when a stopping node has found that its disk takes all values
@@ -164,7 +164,7 @@ class ValueLedger:
             if event["f"] == "transition" and (saved := self._open.get(event["value"].get("value"))):
                 self._close(saved, Fate.SAVED)
             if event["f"] == "set_value" and event["value"].get("reason") == Reason.REQUEST_EXPIRED:
-                self._expired_at[event["node"], event["key"]] = event["time"]
+                self._expired_at[event["node"], event["key"]].append(event["time"])
         self._events_read = len(history)
         for value in list(self._open.values()):
             if len(value.watched.releases) > value.calls:  # The next call's result counts.
@@ -181,7 +181,9 @@ class ValueLedger:
         if value.held_since >= since or not self._nodes.is_good_since(node, since) or _is_on_disk(value, node):
             return False
         # A busy leader may delay a write past its deadline while the lease holds. The retry needs its own time.
-        if self._expired_at.get((node.node_id, value.session_id), 0) >= since:
+        # It gets that only once, or a node whose writes always expire would never be due.
+        expiries = (time for time in self._expired_at[node.node_id, value.session_id] if time >= value.held_since)
+        if next(expiries, 0) >= since:
             return False
         # Allowed by docs/reference/hosts.md, "While a session is released": "From the end of the old handle until the
         # new node has taken the session, the owner holds it back."

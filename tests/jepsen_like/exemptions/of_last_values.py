@@ -178,10 +178,11 @@ BORDERS = [
     ),
     Border(
         ValueLedger._is_due,
-        "self._expired_at.get((node.node_id, value.session_id), 0) >= since",
+        "next(expiries, 0) >= since",
         inside=held(failed_write()),
         outside=[
             held(failed_write(NOW_MS)),
+            held(failed_write(NOW_MS), failed_write()),
             held(failed_write(reason="VERSION_MISMATCH")),
             held(failed_write(node="n2")),
             held(failed_write(key="other")),
