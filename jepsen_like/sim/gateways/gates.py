@@ -6,7 +6,8 @@ A gateway needs a few polls and two kernel changes to open the gate. After that,
 - The kernel or a hook program is failing or hanging, or has done so since the gateway last retried.
 - A client that had to leave when the gate closed is still there. A hook runs a limited number of programs at a time.
 - The gateway is a warm standby that passes probes. It does not own the virtual IP, or is waiting for its announcement.
-  After startup it must wait for one logged lease before announcing.
+  After startup it must wait for one logged lease before announcing. If the address's session is due for renewal, it
+  renews that first, which needs a majority. The check `needless_end` fails if the session expires needlessly.
 - Several callers have requested the release of one client, and the programs for one client run sequentially.
 """
 
@@ -41,6 +42,8 @@ def _stands_by(process: Process) -> bool:
         return False
     engine = engine_of(process.served)
     if not process.node.owns(ADDRESS) or process.machine.clock.now_ns() < engine.table.settled_ns[ADDRESS]:
+        return True
+    if process.core.replica.machine.sessions[ADDRESS].expires_at_ms < engine.reconciler._renew_before_ms:
         return True
     mode = engine.mode
     return isinstance(mode, Floating) and mode.held_epoch() is not None and not mode.may_serve()
