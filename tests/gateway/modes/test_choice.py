@@ -177,7 +177,7 @@ def test_a_holder_with_a_failed_check_loses_its_clients_immediately_even_if_it_h
     assert run.moves == [(FAULT_AT + NOTICED_S, "b")]
 
 
-@pytest.mark.parametrize("names", ["ab", pytest.param("abc", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("names", ["ab", pytest.param("abc", marks=pytest.mark.variant)])
 @pytest.mark.timeout(900)
 def test_the_address_settles_for_any_faults_of_two_gateways(names):
     for run in cases(names, 2):
