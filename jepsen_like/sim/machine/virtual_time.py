@@ -10,7 +10,7 @@ import inspect
 from collections.abc import Callable, Coroutine, Iterator
 from contextvars import Context, copy_context
 from traceback import walk_tb
-from typing import Any, cast
+from typing import Any, NoReturn, cast
 from weakref import WeakSet
 
 MS = 1_000_000
@@ -282,16 +282,13 @@ class SimLoop:
         self.life.is_dead = True
         tasks, self._tasks = self._tasks, []
         handed_over = [*self._submitted, *(held for task in tasks for held in _held_by(task.get_coro()))]
-        for task in tasks:
-            coroutine = task.get_coro()
-            for _ in range(CLOSE_TRIES):
-                if task.done() or coroutine is None:
-                    break
-                try:
-                    coroutine.close()
-                    break
-                except Exception as problem:  # it awaited or raised while it was being closed
-                    handed_over += _dropped_by(problem)
+        outer = asyncio._get_running_loop()
+        asyncio._set_running_loop(outer or cast("asyncio.AbstractEventLoop", _ClosedLoop()))
+        try:
+            for task in tasks:
+                handed_over += _close(task)
+        finally:
+            asyncio._set_running_loop(outer)
         for work in handed_over:  # Python would warn that they were never awaited.
             if inspect.getcoroutinestate(work) == inspect.CORO_CREATED:
                 work.close()
@@ -312,6 +309,30 @@ class SimLoop:
 
     def _timer_handle_cancelled(self, handle: ScheduledEvent) -> None:
         """Do nothing: the scheduler skips cancelled events. Called by asyncio."""
+
+
+class _ClosedLoop:
+    """What the coroutines of a dying process find as their loop. It refuses everything."""
+
+    def create_task(self, coro: Coroutine[Any, Any, Any], **_: object) -> NoReturn:
+        coro.close()  # The caller may swallow the error, and then nobody else could.
+        raise RuntimeError("the process has died")
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise RuntimeError("the process has died")
+
+
+def _close(task: asyncio.Task[Any]) -> Iterator[Coroutine[Any, Any, Any]]:
+    """Close the coroutine of this task, and yield those that it drops meanwhile."""
+    coroutine = task.get_coro()
+    for _ in range(CLOSE_TRIES):
+        if task.done() or coroutine is None:
+            return
+        try:
+            coroutine.close()
+            return
+        except Exception as problem:  # it awaited or raised while it was being closed
+            yield from _dropped_by(problem)
 
 
 def _held_by(coroutine: object) -> Iterator[Coroutine[Any, Any, Any]]:

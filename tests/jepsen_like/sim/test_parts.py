@@ -2,7 +2,8 @@
 
 import asyncio
 import errno
-from contextlib import nullcontext
+import inspect
+from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from random import Random
 from typing import Any
@@ -40,6 +41,25 @@ def test_a_loop_runs_coroutines_on_virtual_time() -> None:
     scheduler.run_until(4_000 * 1_000 * MS)
     assert seen == [("early", 1), ("late", 3600)]
     assert errors == []
+
+
+def test_a_dying_process_closes_the_work_that_it_fails_to_start() -> None:
+    """Otherwise Python would warn that it was never awaited."""
+    scheduler, loop, _ = make_loop()
+    made = []
+
+    async def work() -> None:
+        try:
+            await asyncio.sleep(1)
+        finally:
+            made.append(asyncio.sleep(1))
+            with suppress(RuntimeError):
+                await asyncio.create_task(made[0])
+
+    loop.start(work())
+    scheduler.run_until(MS)
+    loop.die()
+    assert inspect.getcoroutinestate(made[0]) == inspect.CORO_CLOSED
 
 
 def test_each_task_has_its_own_context_variables() -> None:
