@@ -312,6 +312,18 @@ LEFT_TO_ITS_CLIENT = [
         inside=unoffered(unreleased=S, vetoed=S, record=FETCHED),
         outside=[unoffered(unreleased=S, vetoed=OTHER, record=FETCHED)],
     ),
+    Border(
+        ArrivalWatch._awaits_release,
+        "_was_vetoed_since_its_last_handle(self._world.history, record)",
+        quoting="keeps the session here",
+        inside=unoffered(event(10, "host_made"), event(20, "host_vetoed"), unreleased=S, record=FETCHED),
+        outside=[
+            unoffered(event(10, "host_made"), unreleased=S, record=FETCHED),
+            unoffered(event(10, "host_vetoed"), event(20, "host_made"), unreleased=S, record=FETCHED),
+            unoffered(event(20, "host_vetoed", node="n2"), unreleased=S, record=FETCHED),
+            unoffered(event(20, "host_vetoed", key="other"), unreleased=S, record=FETCHED),
+        ],
+    ),
 ]
 
 HAS_ENDED = "standing(runtime.machine, record, process.core.cluster_clock.now_ms()) is not None"
