@@ -2,6 +2,7 @@
 
 import re
 import subprocess
+from collections import Counter
 
 import pytest
 import yaml
@@ -55,6 +56,23 @@ def test_every_test_belongs_to_a_part():
             assert file in collected.get(part, ()), f"neither .ci/run nor .ci/deep runs all tests of {file}"
     assert parts.part_of("tests/new/test_new.py::test_anything", {"real_clock"}) is None
     assert list(ROOT.glob("tests/**/*_test.py")) == []  # pytest would collect these too, but no part does.
+
+
+@pytest.mark.parametrize(
+    ("markers", "cases", "expected"),
+    [
+        (set(), 10, {parts.QUICK: 10}),
+        ({"slow"}, 3, {parts.VIRTUAL_CLOCK: 3}),
+        ({"slow"}, 4, {parts.VIRTUAL_CLOCK: 2, parts.VARIANTS: 2}),
+        ({"slow"}, 30, {parts.VIRTUAL_CLOCK: 10, parts.VARIANTS: 20}),
+        ({"slow", "real_clock"}, 10, {"store-tests": 10}),
+    ],
+)
+def test_only_a_large_table_on_the_virtual_clock_has_variants(markers, cases, expected):
+    table = {f"tests/node/test_any.py::test_table[{number}]": markers for number in range(cases)}
+    division = parts.divide(table)
+    assert Counter(division.values()) == expected
+    assert parts.divide(dict(reversed(table.items()))) == division
 
 
 def test_every_part_has_a_step():

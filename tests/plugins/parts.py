@@ -1,10 +1,15 @@
 """Divides all tests into parts. `pytest --part NAME` runs one, as does the step of that name in .ci/run or .ci/deep.
 
 .ci/run has the tests on the virtual clock, and those on the real clock that tests/real_clock.txt lists. The others
-belong to a step of .ci/deep, by their folder. So do the cases with the marker `variant`, and the pinned seeds.
+belong to a step of .ci/deep, by their folder. So do the pinned seeds, and the variants: the cases with that marker, and
+two thirds of each large table of a slow test. A file or folder that you name runs all of its cases.
 """
 
 import functools
+import math
+import zlib
+from collections import defaultdict
+from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
@@ -16,6 +21,8 @@ QUICK = "quick"
 VIRTUAL_CLOCK = "virtual-clock"
 VARIANTS = "variants"
 REAL_CLOCK = "real-clock"
+
+SMALL_TABLE_MAX = 3  # A slow test with at most this many cases has no variants.
 
 LIST = "tests/real_clock.txt"
 SEEDS = "jepsen_like/sim/test_pinned_seeds.py"
@@ -70,7 +77,7 @@ def look_up(table: dict[str, list[str]], nodeid: str) -> str | None:
 
 
 def part_of(nodeid: str, markers: set[str]) -> str | None:
-    """Return the one part that has this test, or None if its folder is missing from the tables."""
+    """Return the part of a test that is in no large table, or None if its folder is unknown."""
     if "real_clock" in markers and names_of(nodeid) & listed():
         return REAL_CLOCK
     if part := look_up(ON_ANY_CLOCK, nodeid):
@@ -80,6 +87,22 @@ def part_of(nodeid: str, markers: set[str]) -> str | None:
     if "slow" not in markers:
         return QUICK
     return VARIANTS if "variant" in markers else VIRTUAL_CLOCK
+
+
+def variants_among(nodeids: Iterable[str]) -> set[str]:
+    """Return two thirds of each large table. Every third case could have the same host, so a hash chooses the rest."""
+    tables = defaultdict(list)
+    for nodeid in sorted(nodeids, key=lambda nodeid: zlib.crc32(nodeid.encode())):
+        tables[nodeid.partition("[")[0]].append(nodeid)
+    large = (cases for cases in tables.values() if len(cases) > SMALL_TABLE_MAX)
+    return {nodeid for cases in large for nodeid in cases[math.ceil(len(cases) / 3) :]}
+
+
+def divide(markers: dict[str, set[str]]) -> dict[str, str | None]:
+    """Given the markers of each test, return the part of each."""
+    found = {nodeid: part_of(nodeid, names) for nodeid, names in markers.items()}
+    variants = variants_among(nodeid for nodeid, part in found.items() if part == VIRTUAL_CLOCK)
+    return found | dict.fromkeys(variants, VARIANTS)
 
 
 def all_files() -> list[str]:
@@ -123,7 +146,8 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if (part := config.getoption("part")) is None:
         return
-    items[:] = [item for item in items if part_of(item.nodeid, {mark.name for mark in item.iter_markers()}) == part]
+    division = divide({item.nodeid: {mark.name for mark in item.iter_markers()} for item in items})
+    items[:] = [item for item in items if division[item.nodeid] == part]
     if part == REAL_CLOCK and takes_whole_part(config):
         found = {name for item in items for name in names_of(item.nodeid)}
         if stale := sorted(listed() - found):

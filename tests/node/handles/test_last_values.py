@@ -25,7 +25,6 @@ from raftstore import (
 from raftstore.testing.waiting import until
 from tests.node.handles.crowds import EXTRA_MAX_S, noting_ends
 from tests.node.handles.rig import address, socket_of
-from tests.support.variants import with_variants
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 
@@ -258,7 +257,7 @@ def may_lose(case):
     return {HANGING} if hangs else set()
 
 
-@pytest.mark.parametrize("case", with_variants([pytest.param(case, id=" / ".join(case)) for case in covering_cases()]))
+@pytest.mark.parametrize("case", covering_cases(), ids=" / ".join)
 async def test_each_last_value_is_saved_or_counted(case, caplog):
     async with AsyncExitStack() as stack:
         site = Site()

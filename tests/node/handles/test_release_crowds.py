@@ -13,7 +13,6 @@ from raftstore.host.dispatch import RELEASE_MAX_S
 from raftstore.testing.waiting import until, wait_until
 from tests.node.handles.crowds import EXTRA_MAX_S, HOSTS, Program, crowd
 from tests.node.handles.rig import CALM, SHORT_LEASE, address, both_hosts, servers, socket_of
-from tests.support.variants import with_variants
 
 pytestmark = pytest.mark.usefixtures("without_tls")
 
@@ -57,20 +56,15 @@ BLOCKING_HOSTS = {
     "very slow": Program(15, 1.2),
     "one stall": Program(200, 0.005, stall=(100, 1.2, 0.06)),
 }
-# Every change meets each of these in a drain, a stop or a crowd of hand-overs.
 CASES = [
     pytest.param(host, program, id=f"{host.__name__}-{name}")
     for host in HOSTS
     for name, program in (ANY_HOST | (BLOCKING_HOSTS if "Blocking" in host.__name__ else ASYNC_HOSTS)).items()
 ]
-DEPARTURES = [
-    pytest.param(*case.values, leaves_by, id=f"{leaves_by}-{case.id}", marks=case.marks)
-    for turn, leaves_by in enumerate(["drain", "stop"])
-    for case in with_variants(CASES, turn)
-]
 
 
-@pytest.mark.parametrize(("host", "program", "leaves_by"), DEPARTURES)
+@pytest.mark.parametrize(("host", "program"), CASES)
+@pytest.mark.parametrize("leaves_by", ["drain", "stop"])
 async def test_each_client_is_served_until_shortly_before_its_release(host, program, leaves_by):
     async with crowd(host, program) as site:
         await getattr(site, leaves_by)()
@@ -78,7 +72,7 @@ async def test_each_client_is_served_until_shortly_before_its_release(host, prog
         assert site.longest_extra_s() <= EXTRA_MAX_S + program.stall_s
 
 
-@pytest.mark.parametrize(("host", "program"), with_variants([case for case in CASES if "Worker" in case.id]))
+@pytest.mark.parametrize(("host", "program"), [case for case in CASES if "Worker" in case.id])
 async def test_a_stopping_worker_serves_each_client_until_shortly_before_its_release(host, program):
     async with crowd(host, program) as site:
         await site.stop_host()
@@ -86,7 +80,7 @@ async def test_a_stopping_worker_serves_each_client_until_shortly_before_its_rel
         assert site.longest_extra_s() <= EXTRA_MAX_S + program.stall_s
 
 
-@pytest.mark.parametrize(("host", "program"), with_variants(CASES, turn=2))
+@pytest.mark.parametrize(("host", "program"), CASES)
 async def test_a_crowd_of_hand_overs_either_moves_or_stays_served(host, program):
     async with crowd(host, program) as site:
         moved, refused = await site.roam()
