@@ -15,6 +15,8 @@ from raftstore.core.peer_exchange import PROTOCOL
 from raftstore.members import HOLD_VARIABLE, LEVEL_MIN
 from tests.support.virtual_cluster import VirtualNode, World
 
+pytestmark = pytest.mark.plain  # Compiled modules would ignore the patches of LEVEL_SERVED.
+
 # The highest level that a node announces, and the lowest one at which it serves.
 HELD, PREVIOUS, UPGRADED = (OLD, OLD), (NEW, OLD), (NEW, NEW)
 

@@ -125,7 +125,9 @@ def test_a_programs_record_factory_may_set_the_same_attributes(caplog):
 
 @pytest.fixture(scope="module")
 def sources():
-    return {path: text for path in (ROOT / "raftstore").rglob("*.py") if "log." in (text := path.read_text())}
+    """An installed package also has the examples, which are programs with loggers of their own."""
+    paths = (path for path in (ROOT / "raftstore").rglob("*.py") if "examples" not in path.relative_to(ROOT).parts)
+    return {path: text for path in paths if "log." in (text := path.read_text())}
 
 
 def test_every_logger_has_the_filter(sources):
