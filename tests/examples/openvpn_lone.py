@@ -2,6 +2,7 @@
 
 import os
 import re
+import signal
 import subprocess
 import tempfile
 from collections.abc import Iterator
@@ -134,4 +135,7 @@ def lone_gateway() -> Iterator[Gateway]:
             host.run("ip", "link", "set", "lo", "up")
             yield Gateway(Path(directory), host)
         finally:
+            for process in host.processes:
+                if process.is_running:
+                    os.killpg(process.pid, signal.SIGKILL)  # The PAM plugin has a process that outlives OpenVPN.
             host.kill()
